@@ -1,4 +1,9 @@
-"""StoredAs: keeps the stored name of something that the program has renamed."""
+"""StoredAs: keeps the stored name of something that the program has renamed.
+
+Records and calls contain the names of fields, parameters, enum members and the classes of a union.
+A rename in the code would look like a removal and an addition, and lose the data. With `StoredAs`,
+the data keeps the old name, so no record is rewritten.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +85,7 @@ def annotate(hint: Any, notes: Iterable[object]) -> Any:
 
 
 def check_unique(stored_names: list[str], place: str) -> None:
+    """Raise ConfigError if a stored name occurs twice."""
     for name in stored_names:
         if stored_names.count(name) > 1:
             raise ConfigError(f"{place} has the stored name `{name}` twice: change a StoredAs")

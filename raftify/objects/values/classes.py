@@ -1,7 +1,25 @@
 """Forms of values with named fields: dataclasses, pydantic models, named tuples and typed dicts.
 
-The plain data is a map from stored names to values. An instance is built without its constructor,
-because `__post_init__` and validators have run when it was created, and can change a value again.
+The plain data is a map from stored names to values. An instance is built without its constructor.
+`__post_init__` and validators have run when it was created, and a second run can change it: a
+validator that converts euros to cents would turn the stored 200 into 20,000.
+
+The writer and the reader can be different releases, so a map can lack a field or have an unknown
+one. The `Purpose` of the form decides what happens then. For example, release 2 adds
+`note: str = ""` to `Order`. It reads an old record with the default "". A caller with release 2
+sends an order to a leader with release 1. If `note` has its default, the caller lists it under
+`IGNORABLE`, and the leader ignores it. Otherwise the leader refuses the call, because it would lose
+the note.
+
+Invariants:
+
+- Reading a record runs no constructor, validator or default factory of its class. So a missing
+  field of a record needs a constant default.
+- The validators of an argument run again on the member, because the caller can have another
+  release. They get a copy: they can refuse the argument, but cannot change it.
+- An attribute that is not a field would be lost, so writing it raises Mismatch. The value of a
+  `cached_property` is the exception.
+- The order of the fields in the class has no effect on the bytes.
 """
 
 from __future__ import annotations
@@ -39,9 +57,11 @@ from raftify.objects.values.forms import (
 from raftify.objects.values.scalars import Extension
 
 MISSING: Final[Any] = object()
-#: Keys of the map that are not fields. The fields of a model that are not in `model_fields_set`:
+#: A key of the map that is not a field. It lists the fields of a pydantic model that are not in
+#: `model_fields_set`.
 UNSET: Final = 0
-#: The fields of an argument that have their default. A leader that lacks one can ignore it.
+#: Another such key. It lists the fields of an argument that have their default. A leader that lacks
+#: one of these fields can ignore it.
 IGNORABLE: Final = 1
 #: The name of the field for the extra values of a model.
 EXTRA: Final = "__pydantic_extra__"
@@ -68,7 +88,7 @@ class Attribute:
         factory: returns the default.
         is_constant: `factory` returns the same value in each process.
         is_optional: a typed dict can lack this key.
-        default: the plain data of a constant default.
+        default: the plain data of a constant default, or MISSING.
     """
 
     name: str
@@ -81,7 +101,10 @@ class Attribute:
 
 
 class FieldsForm(Form):
-    """A typed dict, or the arguments of a call. The subclasses build other classes."""
+    """The form of a typed dict, or of the arguments of a call.
+
+    A subclass supports another kind of class with `take_apart`, `build` and `validate`.
+    """
 
     kind = "class"
     wires = (dict,)
@@ -91,12 +114,14 @@ class FieldsForm(Form):
         self.owner, self.purpose = owner, purpose
         self.label, self.tag, self.types = owner.__name__, class_name(owner), (dict,)
         self.attributes: list[Attribute] = []
-        #: True after the form has read the data of another release.
+        #: True after the form has read a map with a missing or an unknown field; see
+        #: `Codec.changed`.
         self.has_read_other_fields = False
+        #: `read` calls `validate`. This is True only for arguments.
         self.validates = False
 
     def define(self, attributes: list[Attribute]) -> None:
-        """Set the fields. `__init__` cannot do this, because a field can have the same class."""
+        """Set the fields. This follows `__init__`, because a field can refer to this form."""
         self.attributes = attributes
         self._by_name = {a.name: a for a in attributes}
         self._names = {*self._by_name}
@@ -107,11 +132,16 @@ class FieldsForm(Form):
         self._writers: list[tuple[str, str, Any, Form]] = [
             (a.name, a.stored_name, a.form.native, a.form) for a in self._sorted
         ]
+        #: The fields that `write` can list under `IGNORABLE`. Only an argument has them.
         self._with_default: list[Attribute] = []
         self._has_immutable_fields = all(a.form.is_immutable for a in attributes)
 
     def encode_defaults(self) -> None:
-        """Encode the constant defaults. All forms of the hint must be defined."""
+        """Encode the constant defaults. All forms of the hint must be defined.
+
+        A default that does not match its hint does not count as constant. Neither does the default
+        of a record that seems to differ between processes.
+        """
         for attribute in self.attributes:
             if attribute.factory and attribute.is_constant:
                 try:
@@ -124,10 +154,12 @@ class FieldsForm(Form):
             self._with_default = [a for a in self.attributes if a.default is not MISSING]
 
     def take_apart(self, value: Any) -> dict[str, Any]:
+        """Return the attributes of an instance by their Python names."""
         values: dict[str, Any] = value
         return values
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        """Return an instance with `values`, which were read from the map `plain`."""
         return values
 
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
@@ -159,6 +191,7 @@ class FieldsForm(Form):
         return plain
 
     def _check_names(self, values: dict[str, Any]) -> None:
+        """Raise Mismatch for an attribute that is not a field, unless Python can create it again."""
         for name in sorted(map(str, values.keys() - self._names)):
             is_cache = isinstance(getattr(self.owner, name, None), cached_property)
             if not is_cache and name != "__orig_class__":
@@ -167,7 +200,7 @@ class FieldsForm(Form):
 
     def read(self, plain: Any, depth: int) -> Any:
         if type(plain) is not dict:
-            # In another release, the hint can be a union.
+            # The data can have a tag, if the hint is a union in the release that wrote it.
             if wire_of(plain) != self.tag.encode() or type(plain[1]) is not dict:
                 raise self.unreadable(plain)
             plain = plain[1]
@@ -198,6 +231,7 @@ class FieldsForm(Form):
         return self.build(values, plain)
 
     def _read_missing(self, name: str, values: dict[str, Any]) -> None:
+        """Put the default of a field that the map lacks into `values`, or raise Mismatch."""
         attribute = self._by_name[name]
         if budget := BUDGET.get():
             budget.spend_values(1)
@@ -209,6 +243,7 @@ class FieldsForm(Form):
             raise Mismatch("the value is missing, and has no constant default")
 
     def _check_unknown(self, plain: dict[Any, Any], *, is_complete: bool) -> None:
+        """Note if another release has written the map. Refuse an unknown field of an argument."""
         unknown = plain.keys() - self._keys
         if unknown or not is_complete:
             self.has_read_other_fields = True
@@ -274,7 +309,8 @@ class DataclassForm(FieldsForm):
         self.is_immutable = is_frozen and self._has_immutable_fields
         if self.purpose is Purpose.ARGUMENT:
             self._parameters = signature_of(self.owner).parameters.keys()
-            # The value of an `InitVar` is not known.
+            # `validate` runs `__post_init__` by calling the constructor. That is impossible with an
+            # `InitVar`, whose value is not stored.
             can_create = hasattr(self.owner, "__post_init__") and self._parameters <= self._names
             self.validates = self._is_pydantic or can_create
 
@@ -306,10 +342,14 @@ class DataclassForm(FieldsForm):
 
 
 class ModelForm(FieldsForm):
-    """A pydantic model. `model_construct` would run `model_post_init` and default factories.
+    """A pydantic model.
+
+    The instance is built by hand, because `model_construct` would run `model_post_init` and default
+    factories.
 
     Args:
-        private: returns the private attributes that have a constant default.
+        private: returns the private attributes that have a constant default. They are not stored,
+            so an instance with other private values cannot be written.
     """
 
     def __init__(self, owner: Any, purpose: Purpose, private: Callable[[], dict[str, Any]]) -> None:
@@ -335,13 +375,16 @@ class ModelForm(FieldsForm):
         if unset:
             plain[UNSET] = unset
             if self.purpose is Purpose.ARGUMENT:
-                # An unset list can have new items, so a constant default is compared instead.
+                # An unset field without a constant default has a value from its factory, which a
+                # leader can ignore. With a constant default, the comparison in `FieldsForm.write`
+                # decides, because an unset list can have been changed in place.
                 generated = [a.stored_name for a in self._sorted if a.default is MISSING]
                 if ignorable := [name for name in unset if name in generated]:
                     plain[IGNORABLE] = [*plain.get(IGNORABLE, ()), *ignorable]
         return plain
 
     def _given(self, plain: dict[Any, Any]) -> set[str]:
+        """Return the names for `model_fields_set`: the fields in the map that are not unset."""
         unset = _listed(plain, UNSET)
         names = {n for n, s, _, _ in self._readers if s in plain and s not in unset}
         names.discard(EXTRA)
@@ -363,7 +406,10 @@ class ModelForm(FieldsForm):
     def _adopt(
         self, extra: dict[str, Any], values: dict[str, Any], plain: dict[Any, Any]
     ) -> set[str]:
-        """Move the extra values for which a later release has added a field. Return the fields."""
+        """Move extra values into fields that a later release has added with the same names.
+
+        Return the names of these fields. A value that does not match the hint stays in `extra`.
+        """
         names = set()
         for attribute in self.attributes:
             if attribute.stored_name in extra and attribute.stored_name not in plain:
@@ -374,8 +420,9 @@ class ModelForm(FieldsForm):
         return names
 
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
-        # pydantic validates no default. But the caller selects the list of unset fields, so only a
-        # comparison with a constant can show that a value is the default.
+        # pydantic does not validate defaults, so the unset fields are omitted. But a caller could
+        # list any field as unset to avoid its validator. So an unset field is omitted only if it
+        # equals its constant default.
         fields, extra = values.copy(), dict(values.get(EXTRA, ()))
         names = self._given(plain) | {a.name for a in self.attributes if not _has_default(a, plain)}
         names |= self._adopt(extra, fields, plain)
@@ -386,17 +433,19 @@ class ModelForm(FieldsForm):
 
 
 def _run_pydantic(owner: Any, values: object) -> None:
+    """Validate `values` with pydantic, and drop the result. Raise ValueError if it refuses them."""
     try:
         owner.__pydantic_validator__.validate_python(
             values, strict=False, by_alias=False, by_name=True
         )
     except ValueError as error:
         found: Any = error
-        # The text of the error has the input, which can be a secret.
+        # Do not use the text of the error, because it contains the input, which can be a secret.
+        # Ignore the errors of `Json` and `Base64` fields: their values are decoded already.
         problems = [
             f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}".removeprefix(": ")
             for problem in found.errors()
-            if not problem["type"].startswith(("json_", "base64_"))  # it is decoded already
+            if not problem["type"].startswith(("json_", "base64_"))
         ]
         if problems:
             raise ValueError("; ".join(problems)) from None
@@ -409,25 +458,30 @@ def without_defaults(plain: Any) -> Any:
     if type(plain) is not dict:
         return plain
     omitted = {*_listed(plain, IGNORABLE), *_listed(plain, UNSET)}
-    if omitted and omitted <= plain.keys():  # otherwise it is a dict with numbers as keys
+    # A dict of the user can also have the keys 0 and 1. In a class, they list other keys.
+    if omitted and omitted <= plain.keys():
         marked = {*_listed(plain, IGNORABLE), IGNORABLE, UNSET}
         plain = {key: value for key, value in plain.items() if key not in marked}
     return {key: without_defaults(plain[key]) for key in sorted(plain, key=pack)}
 
 
 def _listed(plain: dict[Any, Any], key: int) -> Iterable[str]:
+    """Return the names under `UNSET` or `IGNORABLE`. Invalid data from a caller gives no names."""
     names = plain.get(key)
     return {name for name in names if type(name) is str} if type(names) is list else ()
 
 
 def _has_default(attribute: Attribute, plain: dict[Any, Any]) -> bool:
+    """Return True if the map lacks the field, or has its constant default."""
     return bool(plain.get(attribute.stored_name, attribute.default) == attribute.default)
 
 
 def _is_volatile(plain: Any) -> bool:
-    """Return True for a default that looks like `uuid4()`, `now()` or `time()`, without a factory.
+    """Return True for a default that looks like the result of `uuid4()`, `now()` or `time()`.
 
-    It is evaluated at the import, so it differs in each process.
+    Without a factory, such a default is evaluated at the import, so it differs in each process. The
+    signs are a UUID of a random or time-based version, a datetime with microseconds, and a float
+    with a fraction in the range of current Unix times.
     """
     if type(plain) is Ext:
         data = bytes(plain.data)
@@ -441,7 +495,10 @@ def _is_volatile(plain: Any) -> bool:
 
 
 def check_constant(owner: type, name: str, value: Any) -> None:
-    """Raise ConfigError for a mutable attribute that is not a field."""
+    """Raise ConfigError for a mutable class attribute that is not a field.
+
+    A command could change such an attribute, but the change would not be replicated.
+    """
     kind: Any = type(value)
     is_code = (
         callable(value) or hasattr(kind, "__get__") or isinstance(value, Logger | tzinfo | None)

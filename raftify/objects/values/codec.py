@@ -1,4 +1,15 @@
-"""Codec: encodes the values of one type hint as MessagePack, and decodes them exactly."""
+"""Codec: encodes the values of one type hint as MessagePack, and decodes them exactly.
+
+Encoding has two stages. The `Form` of the hint checks the types, and converts the value to plain
+data. msgspec then turns the plain data into bytes. Decoding runs both stages backwards.
+
+A transaction finds its changes by encoding each used value again, and comparing the bytes with the
+stored record. This needs equal bytes for an unchanged value, and a new release can break that. For
+example, release 2 adds the field `frozen = False` to `Account`. An old record lacks the field, but
+the new bytes have it. So after a class has read the fields of another release, `changed` also
+decodes and encodes the old record, and compares with those bytes. A command that only reads an old
+record then does not write it.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +28,10 @@ _skip: Final = msgpack.Decoder(Raw).decode
 
 
 def unpack(data: bytes | Raw, budget: ArgumentBudget | None = None) -> Any:
-    """Return the plain data of any bytes, or raise Mismatch or OverBudget."""
+    """Return the plain data in `data`, which may be invalid. Raise Mismatch or OverBudget."""
     try:
-        # This pass allocates nothing. The decoder would allocate each size that the bytes claim.
+        # Check the structure first, which allocates nothing. The decoder would allocate each size
+        # that the bytes claim, even if the data is missing.
         _skip(data)
         if budget is not None and len(data) > FREE_BYTES:
             budget.check_bytes(bytes(data))
@@ -84,6 +96,7 @@ class Codec:
         return data
 
     def _equals(self, data: bytes, old: bytes | None) -> bool:
+        """Return True if `old` has the bytes `data` after this release has decoded and encoded it."""
         try:
             return old is not None and data == write_bytes(
                 self.form, self.form.read(unpack(old), 0)

@@ -1,7 +1,22 @@
 """Compares the stored layout of a field with that of a new release.
 
-A switch rewrites no record of a table. So the new layout must read each record that any earlier
-layout has written, and the stored layouts remember the fields that were added and removed.
+A switch of the shape rewrites no record of a table. So the new layout must read each record that
+any earlier release has written. The comparison walks through both layouts together. A type may
+become wider, such as `int` to `float` or to `int | None`, and an enum may gain members. A class may
+gain a field with a constant default. Each other difference is an obstacle.
+
+The last layout alone does not show what old records contain. For example, release 2 adds
+`frozen = False` to `Account`, and release 3 changes this default to True. The records of release 1
+still lack the field, so all these accounts would become frozen. The stored layouts therefore
+remember the fields that were `added` and `removed`, and the comparison copies this history into the
+new layouts.
+
+Invariants:
+
+- An added field keeps its default in all later releases.
+- The name of a removed field is never used again, because old records still have its values.
+- A removed field is a loss, which `removes` or an operator can accept. A change that makes a record
+  unreadable is forbidden, and cannot be accepted.
 """
 
 from __future__ import annotations
@@ -35,10 +50,12 @@ class Obstacles:
         return bool(self.forbidden or self.losses)
 
     def lose(self, path: str, removes: Collection[str]) -> None:
+        """Add the loss of the field `path`, unless `removes` accepts it."""
         if path not in removes:
             self.losses.append(f"the data of `{path}` would be lost")
 
     def reuse(self, path: str) -> None:
+        """Forbid the field `path`, because an earlier release has removed a field with this name."""
         name = path.rpartition(".")[2]
         self.forbidden.append(
             f"`{path}` was removed earlier, and its name cannot be used again: give it another "
@@ -60,9 +77,11 @@ class LayoutComparison:
         self._new = new
         self._removes = removes
         self._obstacles = obstacles
+        #: The pairs of positions that were compared, so that a recursive type ends.
         self._seen: set[tuple[int, int]] = set()
 
     def compare(self, old_position: int, new_position: int, path: str) -> None:
+        """Check that the new layout reads each member of the old one. `path` names the field."""
         if (old_position, new_position) in self._seen:
             return
         self._seen.add((old_position, new_position))
@@ -84,6 +103,7 @@ class LayoutComparison:
                 self._forbid(path, f"does not accept its stored type {tag or old.kind}: keep it")
 
     def _compare_parts(self, old: TypeLayout, new: TypeLayout, path: str) -> None:
+        """Compare two layouts of a matching kind: their fields, allowed values or items."""
         if old.kind == "class":
             self._compare_fields(old, new, path)
         elif new.names and not old.names and old.kind in _SCALAR_KINDS:
@@ -96,6 +116,7 @@ class LayoutComparison:
                 self.compare(position, new.parts[name], path)
 
     def _compare_fields(self, old: TypeLayout, new: TypeLayout, path: str) -> None:
+        """Compare the fields of two classes, and add the history of `old` to `new`."""
         gone = [name for name in old.parts if name not in new.parts]
         lost = [name for name in gone if f"{path}.{name}" not in self._removes]
         for name, position in new.parts.items():
@@ -131,7 +152,10 @@ class LayoutComparison:
         return self._is_same(unpack(before), unpack(after), new.parts[name])
 
     def _is_same(self, before: Any, after: Any, position: int) -> bool:
-        """Compare plain data. A class in it can have gained or lost fields."""
+        """Return True if the plain data of two defaults means the same value.
+
+        A class in the default can have lost fields, or have gained fields with their defaults.
+        """
         classes = [self._new[p] for tag, p in _members(self._new, position) if not tag]
         layout = next((layout for layout in classes if layout.kind == "class"), None)
         if layout is None or type(before) is not dict or type(after) is not dict:
@@ -169,6 +193,7 @@ def _members(layouts: list[TypeLayout], position: int) -> Iterator[tuple[str, in
 
 
 def _includes(new_kind: str, old_kind: str) -> bool:
+    """Return True if the new kind accepts the plain data of the old kind."""
     return new_kind == old_kind or (old_kind, new_kind) == ("int", "float")
 
 

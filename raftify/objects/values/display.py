@@ -1,4 +1,9 @@
-"""Shows keys and records without the user's class, as values that `json.dumps` accepts."""
+"""Shows keys and records without the user's class, as values that `json.dumps` accepts.
+
+The command line has only the stored shape and the bytes. The plain data of a value describes
+itself, so `show_value` needs no layout. A key needs its `KeyLayout`. The bytes come from another
+process, so invalid data raises MalformedMessage, and the text of a type has a limit.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +24,8 @@ from raftify.objects.values.forms import ANY, Mismatch, TypeLayout, deeper, spli
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 from raftify.objects.values.scalars import Extension
 
-#: A class is shown at each of its uses, so a small shape could have a text of gigabytes.
+#: The number of types in the text of one field. A class is shown at each of its uses, so a small
+#: shape could otherwise have a text of gigabytes.
 _MAX_SHOWN_TYPES: Final = 2000
 _PARSERS: Final[dict[str, Any]] = {
     "bytes": bytes.fromhex,
@@ -66,6 +72,7 @@ def show_value(data: bytes) -> Any:
 
 
 def _flat(layout: KeyLayout) -> list[KeyLayout]:
+    """Return the items of a key, with nested tuples flattened."""
     return [inner for part in layout.parts for inner in _flat(part)] or [layout]
 
 
@@ -77,6 +84,12 @@ def _key_hint(layout: KeyLayout) -> str:
 def _hint(
     layouts: list[TypeLayout], index: int, outer: tuple[int, ...], left: Iterator[int]
 ) -> str:
+    """Return the text of the layout at `index`.
+
+    Args:
+        outer: the enclosing layouts. A recursive or deeply nested type is shown as "...".
+        left: yields one item for each type that may still be shown.
+    """
     is_hidden = index in outer or len(outer) > 5 or next(left, None) is None
     if is_hidden or not 0 <= index < len(layouts):
         return "..."
@@ -112,6 +125,10 @@ def _value(plain: Any, depth: int) -> Any:
 
 
 def _is_list_of_fields(value: Any, plain: Any) -> bool:
+    """Return True if `value` lists keys of the map `plain`, as under `UNSET` and `IGNORABLE`.
+
+    This distinguishes these markers from the keys 0 and 1 of a user's dict.
+    """
     is_list = type(plain) is dict and type(value) is list and bool(value)
     return is_list and all(type(name) is str and name in plain for name in value)
 

@@ -1,7 +1,24 @@
 """A `Form` converts the values of one hint to plain data for MessagePack, and back.
 
-Both directions check each type exactly. No form converts one type to another, so a value returns as
-it was stored. The plain data of a hint stays valid when the hint is widened.
+A stored value must return exactly as it was, also in a later release. The decoders of libraries
+convert types: a tuple returns as a list, and a time loses its zone. So each hint is compiled to a
+tree of forms (`hints.py`), which check each type exactly and convert none. Plain data consists of
+None, booleans, numbers, strings, bytes, lists, dicts and MessagePack extensions.
+
+A union must find its member from the plain data alone. It uses the wire of the data: its class, or
+the code of its extension. For example, `int | str` stores 5 and "a" as they are. In `Cat | Dog`,
+both members have the wire `dict`, so a value is stored with a tag, as [tag "Cat", {...}]. Members
+without such a conflict get no tag, so the records of `int` stay valid for `int | None`.
+
+Each form can also describe itself as a `TypeLayout`. These layouts are stored in the shape, so that
+a later release can check whether it reads the old records (`comparison.py`).
+
+Invariants:
+
+- `read(write(value))` returns an equal value with the same types, or `write` raises Mismatch.
+- The plain data of a value is the same in each process. For that, the items of a set are sorted.
+- The hint selects each class. The data can only choose among the members of a union or an enum.
+- A value has at most `MAX_DEPTH` levels.
 """
 
 from __future__ import annotations
@@ -30,11 +47,14 @@ from raftify.objects.values.scalars import (
     real_class,
 )
 
-#: A fixed limit, so that each process can decode what another one has encoded.
+#: The maximum nesting of a value. Python's recursion limit differs between processes, and each
+#: process must be able to decode what another one has encoded.
 MAX_DEPTH: Final = 100
+#: The range of MessagePack's integers. Other integers are stored as an extension.
 MIN_INT: Final = -(1 << 63)
 MAX_INT: Final = (1 << 64) - 1
 _PAIRS: Final = Ext(Extension.PAIRS.value, b"")
+#: The limits in a hint that `LimitedForm` checks, by the name of their attribute.
 _CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "gt": operator.gt,
     "ge": operator.ge,
@@ -44,38 +64,46 @@ _CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "max_length": lambda value, limit: len(value) <= limit,
 }
 
-#: Set while the arguments of a job are read. They were accepted when the job was stored, and a
-#: validator that depends on the time or on the release would keep the job from running.
+#: True while the arguments of a job are read, so that limits and validators are skipped. A
+#: validator that depends on the time or on the release could otherwise keep a stored job from
+#: running.
 IS_STORED: Final = ContextVar("raftify.is_stored", default=False)
 
 pack: Final = msgpack.Encoder().encode
 
 
 class Mismatch(Exception):
-    """A value or plain data does not match its form. Each enclosing form extends `path`."""
+    """A value or plain data does not match its form.
+
+    Each enclosing form adds its step to `path`, such as ".items[3].price".
+    """
 
     path = ""
 
     def inside(self, step: str) -> Mismatch:
+        """Put `step` in front of the path, and return this error."""
         self.path = step + self.path
         return self
 
     def at(self, place: str) -> str:
+        """Return the message, with `place` and the path in front."""
         path = self.path if len(self.path) < 200 else f"{self.path[:200]}..."
         return f"{place}{path}: {self}"
 
 
 class Violation(Mismatch):
-    """An argument has its type, but a limit or a validator refuses it."""
+    """An argument has the right type, but a limit or a validator refuses it."""
 
 
 class TypeLayout(Struct, omit_defaults=True):
     """Describes a form in a stored shape. The layouts of a field refer to each other by position.
 
     Attributes:
-        parts: the items of a container, the fields of a class, or the members of a union.
+        parts: the positions of the layouts of a container's items, a class's fields, or a union's
+            members. A member without a tag has ":" and its kind as its name.
         names: the members of an enum, or the values of a `Literal`.
-        defaults: the encoded constant defaults of a class. Empty bytes: the key is optional.
+        defaults: the encoded constant defaults of a class. Empty bytes mean an optional key of a
+            typed dict.
         added: fields of a class that old records lack. Only a stored shape has them.
         removed: former fields of a class, which old records have. Only a stored shape has them.
     """
@@ -89,45 +117,55 @@ class TypeLayout(Struct, omit_defaults=True):
 
 
 class Form:
-    """The base class. `depth` is the number of containers around a value."""
+    """The base class of all forms. `depth` is the number of containers around a value."""
 
     #: For `TypeLayout.kind`.
     kind = ""
-    #: For messages.
+    #: The name of the type in error messages.
     label = ""
-    #: The classes of the values, and the results of `wire_of` for their plain data.
+    #: The classes of the values. A union selects the member for writing by them.
     types: tuple[type, ...] = ()
+    #: The results of `wire_of` for the plain data. A union selects the member for reading by them.
     wires: tuple[object, ...] = ()
     #: The stored name in a union in which another member has the same wire.
     tag = ""
-    #: Values of this class are their own plain data.
+    #: Values of this class are their own plain data, so an enclosing form can skip the call.
     native: type | None = None
+    #: A value cannot be changed in place, so a transaction need not encode it again.
     is_immutable = True
 
     def write(self, value: Any, depth: int) -> Any:
+        """Return the plain data of `value`, or raise Mismatch."""
         raise NotImplementedError
 
     def read(self, plain: Any, depth: int) -> Any:
+        """Return the value for plain data, or raise Mismatch."""
         raise NotImplementedError
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
+        """Describe this form. `position` returns the position of the layout of an inner form."""
         return TypeLayout(self.kind)
 
     def fits(self, plain: Any) -> bool:
-        """Return True if `plain` has the fields of this class, or is a member of this enum."""
+        """Return True if `plain` has the fields of this class, or is a member of this enum.
+
+        A union uses this for data without a tag; see `guesses` of `UnionForm`.
+        """
         return False
 
     def unwrap(self) -> Form:
-        """Return the form that determines the plain data."""
+        """Return the form that determines the plain data, without `LimitedForm` and `LaterForm`."""
         return self
 
     def wrong(self, value: object) -> Mismatch:
+        """Return the error for a value of another type."""
         found = "None" if value is None else type(value).__name__
         is_subclass = self.kind == "class" and isinstance(value, self.types)
         advice = ". A subclass needs a union that names it" if is_subclass else ""
         return Mismatch(f"expected {self.label}, not {found}{advice}")
 
     def unreadable(self, plain: object) -> Mismatch:
+        """Return the error for plain data of another type."""
         wire = wire_of(plain)
         if isinstance(wire, bytes):
             return Mismatch(f"expected {self.label}, not {wire.decode(errors='replace'):.60}")
@@ -161,12 +199,15 @@ def wire_of(plain: Any) -> object:
 
 
 def deeper(depth: int) -> int:
+    """Return the depth inside a container, which is never 0. Raise Mismatch above the limit."""
     if depth >= MAX_DEPTH:
         raise Mismatch(f"the value has more than {MAX_DEPTH} levels, or contains itself")
     return depth + 1
 
 
 class _Native(Form):
+    """None, `bool`, `str` or `bytes`, which MessagePack stores as they are."""
+
     def __init__(self, native: type) -> None:
         self.native = native
         self.kind = self.label = "None" if native is NoneType else native.__name__
@@ -184,7 +225,7 @@ class _Native(Form):
 
 
 class _Number(Form):
-    """An `int` is valid for `float`, as for type checkers, and stays an `int`."""
+    """`int` or `float`. An `int` is valid for `float`, as for type checkers, and stays an `int`."""
 
     def __init__(self, *types: type) -> None:
         self.native = types[0]
@@ -209,6 +250,8 @@ class _Number(Form):
 
 
 class ExtensionForm(Form):
+    """A value that is stored as a MessagePack extension, such as a `Decimal` or a `datetime`."""
+
     def __init__(self, value_type: type, conversion: Conversion, kind: str = "") -> None:
         self.kind = self.label = self.tag = kind or value_type.__name__
         self._code, self._pack, self._unpack = conversion.code.value, *conversion[1:]
@@ -244,7 +287,7 @@ SCALARS: Final[dict[type, Form]] = {
 
 
 class LiteralForm(Form):
-    """Some values of one scalar class."""
+    """The values of a `Literal` that have one scalar class."""
 
     def __init__(self, base: Form, values: Iterable[object]) -> None:
         self._base, self._values = base, frozenset(values)
@@ -270,7 +313,10 @@ class LiteralForm(Form):
 
 
 class EnumForm(Form):
-    """Members are stored by name, because `auto()` changes values when a member is inserted."""
+    """An enum. Members are stored by name, because an insertion changes the values of `auto()`.
+
+    A combination of flags is stored as the names of its parts.
+    """
 
     kind = "enum"
     wires = (Extension.MEMBER,)
@@ -295,7 +341,8 @@ class EnumForm(Form):
 
     def read(self, plain: Any, depth: int) -> Any:
         if type(plain) is not Ext and wire_of(plain) == self.tag.encode():
-            plain = plain[1]  # in another release, the hint is a union
+            # The data has a tag, because the hint is a union in the release that wrote it.
+            plain = plain[1]
         if type(plain) is not Ext or plain.code != Extension.MEMBER:
             raise self.unreadable(plain)
         member = self._members.get(name := bytes(plain.data))
@@ -305,6 +352,7 @@ class EnumForm(Form):
         return wire_of(plain) == Extension.MEMBER and bytes(plain.data) in self._members
 
     def _combine(self, joined: bytes) -> Any:
+        """Return the combination of the flags whose names are joined by "|", or raise Mismatch."""
         names = {*joined.split(b"|")} - {b""}
         if not issubclass(self._enum, Flag) or not names <= self._members.keys():
             raise Mismatch(f"{self.label} has no member {joined.decode(errors='replace'):.60}")
@@ -316,13 +364,18 @@ class EnumForm(Form):
 
 
 def _sums(members: Mapping[str, Enum]) -> set[str]:
-    """Return the flags that consist of others, such as ALL. A later release can extend them."""
+    """Return the names of the flags that consist of other flags, such as ALL.
+
+    These names are not stored. A later release can add a flag to ALL, and old records would then
+    gain that flag.
+    """
     flags = {name: member.value for name, member in members.items() if isinstance(member, Flag)}
     bits = sum(value for value in flags.values() if value.bit_count() == 1)
     return {name for name, value in flags.items() if value.bit_count() > 1 and not value & ~bits}
 
 
 def _each(convert: Callable[[Any, int], Any], items: Iterable[Any], depth: int) -> list[Any]:
+    """Convert each item one level deeper. An error gets the position of its item."""
     depth = deeper(depth)
     done: list[Any] = []
     try:
@@ -334,6 +387,11 @@ def _each(convert: Callable[[Any, int], Any], items: Iterable[Any], depth: int) 
 
 
 def _write_all(form: Form, values: Iterable[Any], depth: int) -> list[Any]:
+    """Return the plain data of the items of a container.
+
+    If all items are their own plain data, this needs no call for each item. `deeper` in the
+    conditions only checks the depth.
+    """
     items = list(values)
     if not items and deeper(depth):
         return items
@@ -345,10 +403,12 @@ def _write_all(form: Form, values: Iterable[Any], depth: int) -> list[Any]:
 
 
 def _read_all(form: Form, items: list[Any], depth: int) -> list[Any]:
+    """Return the values for the plain items of a container, like `_write_all` in reverse."""
     if not items and deeper(depth):
         return []
     if form.native and {*map(type, items)} == {form.native}:
-        return items.copy()  # a default is read many times
+        # The plain data can be a default, which is read many times and must not be shared.
+        return items.copy()
     return _each(form.read, items, depth)
 
 
@@ -419,7 +479,10 @@ class TupleForm(_Container):
 
 
 class DictForm(_Container):
-    """A map if all keys are strings or numbers. Other keys need an array of keys and values."""
+    """A dict. Its plain data is a map if the plain keys are all strings or integers.
+
+    With other keys, it is a list: the marker `_PAIRS`, and then each key and its value.
+    """
 
     wires = (dict,)
 
@@ -433,6 +496,7 @@ class DictForm(_Container):
         try:
             values = _write_all(self._parts[1], value.values(), depth)
         except Mismatch as error:
+            # Show the key in the path, instead of the position of the value.
             position, _, rest = error.path[1:].partition("]")
             error.path = f"[{short_repr([*value][int(position)])}]{rest}" if position else ""
             raise
@@ -461,10 +525,11 @@ def split_pairs(plain: Any) -> tuple[list[Any], list[Any]]:
 
 
 class UnionForm(Form):
-    """The plain data of a member selects it. Only members that are alike need a tag.
+    """A union. The wire of the plain data selects the member, or a tag if wires are equal.
 
     Args:
-        guesses: if True, data without a tag is valid if exactly one member can read it. It comes
+        members: the tag of each member, or "", and its form.
+        guesses: if True, data without a tag is valid if it fits exactly one member. Such data comes
             from a release in which the hint was not a union.
     """
 
@@ -478,7 +543,10 @@ class UnionForm(Form):
         self.extend(members)
 
     def extend(self, members: Sequence[tuple[str, Form]]) -> None:
-        """Add members with their tags. The order of a union can differ between processes."""
+        """Add members with their tags.
+
+        They are sorted, because the order of a union can differ between processes.
+        """
         for tag, form in sorted(members, key=lambda member: (member[0], member[1].kind)):
             self._members[tag or f":{form.kind}"] = form
             marker = Ext(Extension.TAG.value, tag.encode()) if tag else None
@@ -520,7 +588,10 @@ class UnionForm(Form):
 
 
 class _AnyForm(UnionForm):
-    """Scalars, and the built-in containers of them. Another class would need its name as data."""
+    """The form of `Any`: scalars, and the built-in containers of them.
+
+    Other classes are refused, because the data would have to name the class that a decoder loads.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -539,7 +610,7 @@ ANY: Final = _AnyForm()
 
 
 class LaterForm(Form):
-    """Stands for a recursive alias inside of itself."""
+    """Stands for a recursive alias inside of itself. `target` is set when that form is complete."""
 
     is_immutable = False
     target: Form
@@ -571,11 +642,16 @@ def limits_in(notes: Iterable[Any]) -> Iterator[tuple[str, Any]]:
 
 
 class LimitedForm(Form):
-    """Checks the limits of an argument. A record has none, so an edit locks no old record."""
+    """Checks the limits of an argument, such as `Field(ge=0)`.
+
+    The limits of a record are not checked. Otherwise a release with a tighter limit could neither
+    read nor update an old record.
+    """
 
     def __init__(self, inner: Form, limits: list[tuple[str, Any]]) -> None:
         self._inner, self._limits = inner, limits
-        #: pydantic accepts a default that violates the limits of its field.
+        #: Values that pass without a check. pydantic also accepts a default that violates the
+        #: limits.
         self.exempt: list[object] = []
         self.kind, self.label, self.tag = inner.kind, inner.label, inner.tag
         self.types, self.wires, self.is_immutable = inner.types, inner.wires, inner.is_immutable
@@ -595,7 +671,8 @@ class LimitedForm(Form):
         for name, limit in self._limits:
             try:
                 is_valid = _CHECKS[name](value, limit)
-            except TypeError:  # such as None in an optional field
+            # The limit does not apply to this type, such as None in an optional field.
+            except TypeError:
                 continue
             except ArithmeticError:  # Decimal("NaN")
                 is_valid = False

@@ -1,4 +1,27 @@
-"""Builds the form of a type hint. pydantic is recognized by its attributes, and never imported."""
+"""Builds the form of a type hint: the tree of `Form` objects that encodes its values.
+
+A hint is compiled once, so an unsupported type raises ConfigError with its place when the class is
+defined, and not when a value is stored. Each hint is treated as a union:
+
+1. `_options` removes `Annotated`, aliases, `NewType` and type variables, and yields the members. An
+   abstract container becomes its concrete classes: `Sequence[int]` is a list or a tuple.
+2. `_single` builds the form of each member. For a class, it collects the fields with their hints
+   and defaults, and compiles these hints in the same way.
+3. `_with_tags` gives a tag to the members whose plain data is alike. A single member needs no
+   `UnionForm`.
+
+For example, `list[Cat | Dog] | None` becomes a union of None and a list, without tags. The items of
+the list are a second union with the tags "Cat" and "Dog", because both classes are maps.
+
+Invariants:
+
+- Each class gets one form in a builder, so a class can refer to itself. A recursive alias gets a
+  `LaterForm`.
+- A default counts as constant only if it is a value, or if the code of its factory shows that.
+- Limits such as `Field(ge=0)` become a `LimitedForm` only for arguments. A check on an argument
+  that would never run is an error.
+- pydantic is recognized by its attributes, and never imported, because it is optional.
+"""
 
 from __future__ import annotations
 
@@ -40,6 +63,7 @@ _PYDANTIC_HINTS: Final[dict[str, Any]] = {
     **dict.fromkeys(["PastDate", "FutureDate"], date),
     **dict.fromkeys(["AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"], datetime),
 }
+#: The concrete classes that an abstract container accepts.
 _ABSTRACT: Final[dict[Any, tuple[Any, ...]]] = {
     abc.Mapping: (dict,),
     abc.MutableMapping: (dict,),
@@ -49,6 +73,7 @@ _ABSTRACT: Final[dict[Any, tuple[Any, ...]]] = {
     abc.Collection: (list, tuple, set, frozenset),
     abc.Iterable: (list, tuple, set, frozenset),
 }
+#: Classes whose call without arguments always gives the same value, as a default factory.
 _EMPTY: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, Counter, Decimal)
 _QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
 #: Attributes of metadata whose checks only pydantic runs. `func` is that of a validator.
@@ -84,13 +109,17 @@ class FormBuilder:
 
     def __init__(self, purpose: Purpose) -> None:
         self.purpose = purpose
+        #: The forms of all classes in the hints.
         self.classes: list[FieldsForm] = []
+        #: The same forms by their class and its type arguments, which need not be hashable.
         self._known: list[tuple[object, FieldsForm]] = []
+        #: The hints whose forms are being built, outermost first, within the current class.
         self._open: list[tuple[object, forms.LaterForm]] = []
         #: The class whose fields are being built.
         self._owner: Any = None
 
     def finish(self) -> None:
+        """Encode the defaults of the classes, which is possible only when all forms are complete."""
         for form in reversed(self.classes):
             form.encode_defaults()
 
@@ -108,6 +137,7 @@ class FormBuilder:
         return later.target
 
     def _union(self, hint: Any, place: str) -> Form:
+        """Return the form of a hint with one or more members."""
         members: list[tuple[str | None, Form]] = []
         literals: dict[type, list[Any]] = {}
         for option, notes in _options(hint, (), place):
@@ -116,6 +146,7 @@ class FormBuilder:
                     literals.setdefault(type(value), []).append(value)
                 continue
             form = self._single(option, place)
+            # With this setting, a pydantic model holds the value of an enum instead of its member.
             allows_values = getattr(self._owner, "model_config", {}).get("use_enum_values")
             if allows_values and isinstance(form, forms.EnumForm):
                 for member in option:
@@ -149,6 +180,7 @@ class FormBuilder:
                 )
 
     def _single(self, hint: Any, place: str) -> Form:
+        """Return the form of a hint that is not a union."""
         kind, arguments = get_origin(hint) or hint, get_args(hint)
         if kind is Any or kind is object:
             return ANY
@@ -169,6 +201,7 @@ class FormBuilder:
         return _library_class(kind) or self._class(kind, arguments, place)
 
     def _class(self, kind: Any, arguments: tuple[Any, ...], place: str) -> Form:
+        """Return the form of a class with fields. `arguments` are those of a generic class."""
         for key, known in self._known:
             if key == (kind, arguments):
                 return known
@@ -198,7 +231,7 @@ class FormBuilder:
         self._owner = self._owner if type(form) is FieldsForm else kind
         self.define(form, _declarations(kind, _type_arguments(kind, arguments), place), place)
         self._owner, self._open = outer
-        # The schema also has the hint of extra values.
+        # Search the schema and not the fields, because it also has the hint of the extra values.
         schema = getattr(kind, "__pydantic_core_schema__", None)
         if self.purpose is Purpose.ARGUMENT and "<function import_string " in repr(schema):
             raise ConfigError(
@@ -256,7 +289,7 @@ def _is_from(hint: Any, package: str) -> bool:
 
 
 def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]:
-    """Yield the members of a union, without aliases and qualifiers."""
+    """Yield the members of a union, without aliases and qualifiers, each with its metadata."""
     origin, arguments = get_origin(hint), get_args(hint)
     inner: list[Any]
     if origin is Annotated:
@@ -292,6 +325,7 @@ def plain_hint(hint: Any, place: str) -> Any:
 
 
 def _literal(kind: type, values: list[Any], place: str) -> Form:
+    """Return the form for those values of a `Literal` that have the class `kind`."""
     if issubclass(kind, Enum):
         members = {name: member for name, member in member_names(kind).items() if member in values}
         return forms.EnumForm(kind, members, class_name(kind))
@@ -301,7 +335,10 @@ def _literal(kind: type, values: list[Any], place: str) -> Form:
 
 
 def _without_repetitions(members: list[tuple[str | None, Form]]) -> list[tuple[str | None, Form]]:
-    """Replace the members that are values of one scalar class, as in `int | float`, by it."""
+    """Merge the members that one scalar form covers: `int | float` becomes `float`.
+
+    Otherwise they would have the same plain data, and would need tags.
+    """
     for wide in (SCALARS[float], *SCALARS.values()):
         alike = [m for m in members if m[1].types and {*m[1].types} <= {*wide.types}]
         if len(alike) > 1 and any(form.kind == wide.kind for _, form in alike):
@@ -310,6 +347,14 @@ def _without_repetitions(members: list[tuple[str | None, Form]]) -> list[tuple[s
 
 
 def _with_tags(members: list[tuple[str | None, Form]], place: str) -> list[tuple[str, Form]]:
+    """Return each member with its tag, which is "" if no other member has the same wire.
+
+    Args:
+        members: the name from `StoredAs` or None, and the form.
+
+    Raises:
+        ConfigError: two members cannot be distinguished, or a `StoredAs` has no effect.
+    """
     tagged = []
     wires = Counter(form.wires[:1] for _, form in members)
     for alias, form in members:
@@ -356,6 +401,7 @@ def _library_class(kind: Any) -> Form | None:
 
 
 def _declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Declaration]:
+    """Yield the fields of a class. `bound` has the values of its type variables."""
     if hasattr(kind, "__pydantic_validator__"):
         yield from _pydantic_declarations(kind, bound, place)
         return
@@ -404,6 +450,7 @@ def _pydantic_declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iter
 
 
 def _private_defaults(kind: Any) -> dict[str, Any]:
+    """Return new values for the private attributes of a model that have a constant default."""
     undefined = sys.modules["pydantic_core"].PydanticUndefined
     return {
         name: deepcopy(private.default) if private.default is not undefined else factory()
@@ -422,6 +469,7 @@ def _type_arguments(kind: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
 
 
 def _substitute(hint: Any, bound: dict[Any, Any]) -> Any:
+    """Return `hint` with the values in `bound` instead of its type variables."""
     if isinstance(hint, TypeVar):
         return bound.get(hint, hint)
     if bound and get_origin(hint) and (variables := getattr(hint, "__parameters__", ())):
@@ -432,7 +480,10 @@ def _substitute(hint: Any, bound: dict[Any, Any]) -> Any:
 def _is_constant(factory: Any) -> bool:
     """Return True if the code of a default factory shows that its result is always the same.
 
-    Two equal results would not show it: `date.today` has them, too.
+    Calling the factory twice would not show it: `date.today` also returns two equal results. A
+    function is constant if it uses no name, as in `lambda: [1, 2]`. A class is constant if it is a
+    built-in one, or if all its fields have constant defaults and no code runs after its
+    constructor.
     """
     if isinstance(factory, FunctionType):
         code = factory.__code__

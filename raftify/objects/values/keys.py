@@ -1,6 +1,23 @@
 """KeyCodec: encodes the keys of a table, so that the order of the bytes is the order of the keys.
 
-No encoded part is a prefix of another one, so the parts of a tuple are simply joined.
+The store sorts records by their bytes, and `scan` must return them in the order of the keys.
+MessagePack does not keep that order, so keys have a separate encoding:
+
+- `str` and `bytes` end with 00 00, and each zero byte in them becomes 00 FF. So "a" sorts before
+  "ab".
+- An `int` begins with a byte for its sign and its length: -1 is 7F FF, 5 is 81 05, and 256 is 82 01
+  00.
+- A `date` and a `datetime` are stored as an `int`, and a `UUID` as its 16 bytes.
+- A member of an enum is stored as its value if all values are `int` or all are `str`, and otherwise
+  as its name.
+- A tuple is its encoded items, joined. So ("a", 5) is 61 00 00 81 05.
+
+Invariants:
+
+- Equal keys have equal bytes. A `datetime` with a zone therefore returns in UTC.
+- No encoded key is a prefix of another one of the same type. So tuples sort item by item, and all
+  tuples with the same first items are one range.
+- The bytes do not say which type they have. Decoding needs the hint, or the stored `KeyLayout`.
 """
 
 from __future__ import annotations
@@ -38,13 +55,20 @@ class KeyLayout(Struct, omit_defaults=True):
 
 
 class FieldLayout(Struct):
-    """Describes a field in a shape. A table has a `key`. The first of `value` is the record's."""
+    """Describes a field in a shape.
+
+    Attributes:
+        key: the keys of a table. None for a plain field.
+        value: the layout of a record's value, followed by the layouts of the types in it.
+    """
 
     key: KeyLayout | None
     value: list[TypeLayout]
 
 
 class _Part(NamedTuple):
+    """The codec of a key, or of one item of a tuple. Only a tuple has `parts`."""
+
     kind: type
     layout: KeyLayout
     pack: Callable[[Any], bytes]
@@ -68,7 +92,11 @@ def _unpack_str(data: bytes, offset: int) -> tuple[str, int]:
 
 
 def _pack_int(key: int) -> bytes:
-    """The first byte has the sign and the length."""
+    """Return a byte for the sign and the length, and then the number.
+
+    The first byte is 128 plus the length, or minus the length for a negative number. A negative
+    number is stored as its complement, so that a lower number has lower bytes.
+    """
     size = (key.bit_length() + 7) >> 3
     if size > 127:
         raise ValueError("a number can have at most 127 bytes")
@@ -91,7 +119,10 @@ def _unpack_date(data: bytes, offset: int) -> tuple[date, int]:
 
 
 def _pack_datetime(key: datetime) -> bytes:
-    """Equal times are one key, as in a dict. So a key has no zone, and returns in UTC."""
+    """Return "n" for a time without a zone or "u" for UTC, and the microseconds since 1970.
+
+    Equal times are one key, as in a dict. So the zone is not stored, and the key returns in UTC.
+    """
     if key.utcoffset() is None:
         return b"n" + _pack_int((key - _NAIVE_EPOCH) // _MICROSECOND)
     return b"u" + _pack_int((key.astimezone(UTC) - _EPOCH) // _MICROSECOND)
@@ -118,7 +149,8 @@ _SIMPLE: Final = {
 
 
 def _pack(part: _Part, key: object) -> bytes:
-    # A tuple equals a named tuple, so it finds the same key in a dict.
+    """Check the type of `key`, and return its bytes. Raise ValueError for another type."""
+    # Any tuple is valid for a named tuple, and the reverse, because a dict treats them as equal.
     is_exact = type(key) is part.kind or real_class(type(key)) is part.kind
     if not is_exact and not (part.parts and isinstance(key, tuple)):
         raise ValueError(f"expected {part.kind.__name__}, not {type(key).__name__}")
@@ -144,6 +176,7 @@ def _tuple_part(kind: type, parts: list[_Part], names: Sequence[str] = ()) -> _P
 
 
 def _enum_part(kind: type, values: dict[str, int | str], members: dict[str, Any]) -> _Part:
+    """Return the codec of an enum, from the stored values and the members by their stored names."""
     base = _SIMPLE[type(next(iter(values.values()), "")).__name__]
     packed = {members[name]: base.pack(value) for name, value in values.items()}
     by_value = {value: members[name] for name, value in values.items()}
@@ -157,6 +190,7 @@ def _enum_part(kind: type, values: dict[str, int | str], members: dict[str, Any]
 
 
 def _part_of(declared: Any, place: str) -> _Part:
+    """Return the codec for a hint, or raise ConfigError."""
     hint = plain_hint(declared, place)
     arguments = get_args(hint)
     if get_origin(hint) is tuple and arguments and ... not in arguments:
@@ -183,6 +217,7 @@ def _part_of(declared: Any, place: str) -> _Part:
 
 
 def _stored_part(layout: KeyLayout) -> _Part:
+    """Return the codec for a stored layout, for a tool that does not have the user's class."""
     if layout.kind == "tuple":
         return _tuple_part(tuple, [_stored_part(part) for part in layout.parts])
     if layout.kind == "enum" and len({*map(type, layout.members.values())}) <= 1:
@@ -231,6 +266,7 @@ class KeyCodec:
         `parts` are the first items of a tuple, or the beginning of a `str` or `bytes`.
         """
         if self._part.kind in (str, bytes) and len(parts) == 1:
+            # Omit the two bytes that end the text.
             return self.pack(parts[0])[:-2]
         if not 0 < len(parts) <= len(self._part.parts):
             raise TypeError(

@@ -1,7 +1,25 @@
-"""Method: encodes the calls, results and exceptions of one command or query.
+"""Method: encodes the calls, results and exceptions of one command, query or effect.
 
-A call is an array of the name and a map of the arguments. A result is a value, or `_FAILURE` and a
-`_Failure`.
+The caller and the member are different processes, and can have different releases. Each side builds
+a `Method` from the hints of its own function. A call is a MessagePack array of the name and a map
+of the arguments. For example, `deposit("a", 5)` is ["deposit", {"account": "a", "amount": 5}]. The
+arguments have names, so a release can add a parameter with a default.
+
+A result is the encoded return value, or the byte `_FAILURE` and a `_Failure`. An exception in
+`raises` travels as the names of its classes, its `args` and its attributes. The caller looks for
+these names among its own declared classes and their subclasses, and creates the exception without
+its constructor. Each other exception becomes CommandFailed or QueryFailed.
+
+Invariants:
+
+- An invalid argument raises ConfigError in the caller, before anything is sent. The member checks
+  it again, and raises UnsupportedCommand before the method runs.
+- The member decodes a caller's arguments within a budget (`budget.py`), unless they are small. The
+  stored arguments of a job have no budget, and are not validated again.
+- A response can select only a declared exception class, a subclass that the caller has loaded, or
+  an error of raftify.
+- If the caller cannot decode the result of a command, it gets OutcomeUnknown and not CommandFailed,
+  because the command has run.
 """
 
 from __future__ import annotations
@@ -25,7 +43,7 @@ from raftify.objects.values.codec import Codec, unpack, write_bytes
 from raftify.objects.values.forms import ANY, IS_STORED, Form, Mismatch, Violation, layouts_of, pack
 from raftify.objects.values.hints import Declaration, FormBuilder, hints_of
 
-#: No MessagePack value begins with this byte.
+#: Begins a result that is an exception. No MessagePack value begins with this byte.
 _FAILURE: Final = b"\xc1"
 _NO_ARGUMENTS: Final = pack({})
 _MAX_MESSAGE_BYTES: Final = 4000
@@ -42,11 +60,13 @@ _Value = tuple[str, bytes]
 
 
 class _Failure(Struct, array_like=True):
-    """An exception. It is an `error` of raftify unless the caller expects one of `classes`.
+    """An exception in a result.
 
     Attributes:
-        classes: the names of the class of the exception and of its bases.
-        text: replaces `args` if the caller has only a base class, which would show them otherwise.
+        error, message: the error of raftify that the caller raises if it has none of `classes`.
+        classes: the names of the class of a declared exception and of its bases.
+        text: the `str` of the exception. It replaces `args` if the caller has only a base class,
+            which could not decode the `args` or would show another message for them.
     """
 
     error: str
@@ -75,7 +95,11 @@ def split_call(data: bytes) -> tuple[str, Raw]:
 def essential_call(call: bytes) -> bytes:
     """Return `call` without the arguments and fields that have their default.
 
-    So two releases of a caller have the same result. Raises UnsupportedCommand for other bytes.
+    An idempotency key stores the hash of these bytes. They stay the same when a new release of the
+    caller adds a parameter with a default.
+
+    Raises:
+        UnsupportedCommand: `call` is not a valid call.
     """
     name, arguments = split_call(call)
     try:
@@ -129,10 +153,11 @@ class Method:
         self.raises = raises
         self.time_limit = time_limit
         self.name = label.rpartition(".")[2]
+        # Omit `self`, which an effect does not have.
         parameters = [*signature_of(function).parameters.values()][kind != "effect" :]
         self._signature = inspect.Signature(parameters)
         self._positional = [p.name for p in parameters if p.kind is not p.KEYWORD_ONLY]
-        #: The number of arguments if all can be passed by position.
+        #: The number of the parameters if all can be passed by position, and otherwise -1.
         self._count = len(parameters) if len(self._positional) == len(parameters) else -1
         self._required = sum(p.default is p.empty for p in parameters)
         hints = hints_of(function, label)
@@ -159,16 +184,19 @@ class Method:
             attribute.is_optional = attribute.factory is not None and attribute.default is MISSING
             if attribute.factory and not attribute.is_optional:
                 self._defaults[attribute.name] = attribute.factory()
-        # A few bytes can be a Decimal with a huge exponent, so each call then needs a budget.
+        # A few bytes can be a Decimal with a huge exponent. If the arguments can contain one, small
+        # calls need a budget, too.
         has_decimals = any(each.kind in ("Any", "Decimal") for each in layouts_of(self._arguments))
         self._free_bytes = 0 if has_decimals else FREE_BYTES
         self._result = Codec(self.returns, f"the result of {label}", Purpose.RESULT)
+        #: The start of each call: an array of two items, and the name.
         self._header = b"\x92" + pack(self.name)
 
     def encode_call(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
         """Return the name and the arguments. Raise ConfigError if an argument is invalid."""
         if not (self.parameters or args or kwargs):
             return self._header + _NO_ARGUMENTS
+        # The common case avoids `Signature.bind`, which is slow.
         if not kwargs and self._required <= len(args) <= self._count:
             values = self._defaults.copy()
             for position, value in enumerate(args):
@@ -181,7 +209,7 @@ class Method:
             raise ConfigError(self._invalid(error)) from None
 
     def encode_without_first(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-        """Like `encode_call`, for a call whose first argument `with_first` adds later."""
+        """Like `encode_call`, for the command of `then`. `with_first` adds the effect's result."""
         if not self._positional:
             raise ConfigError(f"{self.label} needs a first parameter for the result of the effect")
         values = self._defaults | self._bind((None, *args), kwargs)
@@ -225,7 +253,11 @@ class Method:
     def decode_arguments(
         self, raw: bytes | Raw, *, is_job: bool = False
     ) -> tuple[Sequence[Any], dict[str, Any]]:
-        """Return `args` and `kwargs`. Raise UnsupportedCommand for an unknown or invalid one."""
+        """Return `args` and `kwargs`. Raise UnsupportedCommand for an unknown or invalid argument.
+
+        Args:
+            is_job: a job has stored the arguments, so no budget, limit or validator applies.
+        """
         if not self.parameters and bytes(raw) == _NO_ARGUMENTS:
             return (), {}
         try:
@@ -289,6 +321,8 @@ class Method:
             return _FAILURE + pack(_Failure(failed, f"{raised} (not in its `raises`{effect})"))
         try:
             args, attributes = _take_apart(error)
+            # The caller may have only a base class. It needs the text if that class has another
+            # `__str__`, or may lack the hints of the `args`.
             has_text = any(type(error).__str__ is not kind.__str__ for kind in declared)
             needs_text = has_text or any(hint for hint, _ in args)
             text = short_line(str(error), _MAX_MESSAGE_BYTES) if needs_text else None
@@ -309,7 +343,7 @@ class Method:
             failure = convert(unpack(data[1:]), _Failure)
         except (Mismatch, MsgspecError) as error:
             problem = error.at("the result") if isinstance(error, Mismatch) else str(error)
-            # CommandFailed would mean that a repetition is safe.
+            # The command may have taken effect. CommandFailed would mean that a repetition is safe.
             kind = errors.OutcomeUnknown if self.kind == "command" else errors.QueryFailed
             raise kind(
                 f"{self.label} has run, but this program cannot decode {problem}. Check that it "
@@ -318,6 +352,7 @@ class Method:
         raise self._exception(failure)
 
     def _exception(self, failure: _Failure) -> BaseException:
+        """Return the exception for `failure`, with the most specific class that this program has."""
         subclasses = {*_subclasses(self.raises)}
         for name in failure.classes:
             found = [kind for kind in self.raises if kind.__name__ == name]
@@ -362,11 +397,13 @@ def _take_apart(error: BaseException) -> tuple[list[_Value], dict[str, _Value]]:
     known = _attribute_forms(kind)
 
     def encode(name: str, value: object) -> _Value:
-        # An attribute can have another name than its parameter, or another type.
+        # Try the hint with this name, then `Any`, then all hints: an attribute can have another
+        # name or another type than the parameter of the constructor.
         for hint in (*known.keys() & {name}, "", *known):
             with suppress(Mismatch):
                 return hint, write_bytes(known.get(hint, ANY), value)
-        # Tables, dicts and decimal numbers raise these, so the program cannot give them a hint.
+        # Tables, dicts and decimal numbers raise these exceptions, so the program cannot add a
+        # hint. Send the `repr` of the value instead.
         if kind is KeyError or isinstance(error, DecimalException):
             return "", pack(short_line(repr(value)))
         raise Mismatch(
@@ -382,7 +419,10 @@ def _take_apart(error: BaseException) -> tuple[list[_Value], dict[str, _Value]]:
 
 
 def _rebuild(kind: Any, failure: _Failure) -> BaseException:
-    """Return the exception without its constructor, which often takes other values than `args`."""
+    """Create an exception of the class `kind` from `failure`.
+
+    The constructor is not called, because it often takes other values than `args`.
+    """
     forms, values = {"": ANY, **_attribute_forms(kind)}, {}
     is_base = kind.__name__ != failure.classes[0]
     for name, (hint, data) in failure.attributes.items():

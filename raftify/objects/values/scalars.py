@@ -1,4 +1,9 @@
-"""Values without parts. MessagePack has some of them, and the others are its extensions."""
+"""Values without parts. MessagePack has some of them, and the others are its extensions.
+
+An extension is a code and some bytes. A `Conversion` packs the values of one class into these
+bytes, without a loss. For example, a `datetime` keeps its local time, its `fold` and its zone, so
+it returns with `ZoneInfo("Europe/Berlin")`, and not only with the same offset.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +56,8 @@ _CLOCK: Final = Struct(">BBBIB")
 _DURATION: Final = Struct(">iII")
 _OFFSET: Final = Struct(">q")
 _MICROSECOND: Final = timedelta(microseconds=1)
-#: `ZoneInfo` turns a key into a path, and into the name of a module of `tzdata`, such as __init__.
+#: The valid names of time zones. The name can come from a caller, and `ZoneInfo` turns it into a
+#: path or into the name of a module of `tzdata`. So names such as "__init__" are refused.
 _ZONE_KEY: Final = re.compile(r"(?!.*__)[\w+-]{1,40}(/[\w+-]{1,40}){0,3}", re.ASCII)
 
 
@@ -61,6 +67,11 @@ def _pydantic_zone() -> Any:
 
 
 def _pack_zone(zone: tzinfo | None) -> bytes:
+    """Return the bytes of a time zone, or raise ValueError for an unknown class.
+
+    The first byte is the kind: "u" for UTC, "z" for `ZoneInfo`, "o" for a fixed offset, and "p" for
+    an offset of pydantic. No zone gives no bytes.
+    """
     if zone is None:
         return b""
     if zone is UTC:
@@ -114,9 +125,10 @@ def _unpack_datetime(data: bytes) -> datetime:
 
 
 def real_class(kind: type) -> type:
-    """Return `kind`, or the class `date` or `datetime` that freezegun has replaced by it.
+    """Return `kind`, or the real `date` or `datetime` if `kind` is freezegun's replacement.
 
-    In a frozen test, values and hints have the replacement, and so have the names in this module.
+    In a test that uses freezegun, values and hints have the replacement, and so have the names in
+    this module.
     """
     return kind.__bases__[0] if kind.__module__ == "freezegun.api" else kind
 

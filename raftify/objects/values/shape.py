@@ -1,4 +1,25 @@
-"""The fields of a `State` class, and its `Shape`: all that decides what its records mean."""
+"""The fields of a `State` class, and its `Shape`: all that decides what its records mean.
+
+Commands can change in each release, but the records stay. So the store contains a description of
+the class that has written them: the stored names, the types of keys and values, the defaults in the
+records' classes, and the version. A member compares this stored shape with its own, and
+`leader/shapes.py` acts on the result.
+
+For example, release 2 adds a table, drops the field `notes`, and changes `count` from `int` to
+`str`. The new table is no obstacle. `notes` is a loss, which `removes` or an operator can accept.
+The new type is forbidden, because the stored number would be unreadable. `obstacles` returns the
+last two. If a switch is allowed, `after` returns the shape to store: the new one, with the history
+of the added and removed fields.
+
+Invariants:
+
+- The `name` of a shape is a hash of its fields, types and version. Commands, Python names, the
+  order of the fields and the values of defaults have no effect on it.
+- The `fingerprint` also covers the defaults. Members report it to the leader.
+- A removed name stays in the stored shape, and cannot be used again.
+- A plain `dict` can become a table with the same keys. No other change between a plain field and a
+  table is allowed.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +40,21 @@ from raftify.objects.values.forms import Mismatch, TypeLayout, layouts_of, pack,
 from raftify.objects.values.hints import hints_of, plain_hint
 from raftify.objects.values.keys import FieldLayout, KeyCodec
 
+#: The first bytes of a fingerprint, which are the name of the shape.
 _STRUCTURE_BYTES: Final = 8
 
 
 class Field(Struct, frozen=True):
-    """A field of a `State` class. A table has a `key`, and each other field has a `default`."""
+    """A field of a `State` class.
+
+    Attributes:
+        name: the name in Python.
+        stored_name: the name in the store. It differs from `name` with `StoredAs`.
+        prefix: the key of a plain field's record, or the prefix of the keys of a table.
+        key: the codec of a table's keys. None for a plain field.
+        codec: for the value of a plain field, or for each value of a table.
+        default: the encoded default of a plain field. None for a table.
+    """
 
     name: str
     stored_name: str
@@ -58,7 +89,11 @@ class Field(Struct, frozen=True):
 
 
 def fields_of(kind: type, table_type: type) -> dict[str, Field]:
-    """Return the fields of a `State` class by name, or raise ConfigError."""
+    """Return the fields of a `State` class by name, or raise ConfigError.
+
+    Args:
+        table_type: the class `Table`. An import of it would be a cycle.
+    """
     fields = {}
     for name, declared in hints_of(kind, kind.__name__).items():
         if ClassVar in (declared, get_origin(declared)) or name.startswith("_raftify"):
@@ -84,6 +119,7 @@ def fields_of(kind: type, table_type: type) -> dict[str, Field]:
 
 
 def _default(codec: Codec, default: object) -> bytes:
+    """Return the encoded default of a plain field, or raise ConfigError."""
     if default is MISSING:
         raise ConfigError(f"{codec.place} needs a default, which a new cluster starts with")
     if type(default).__name__ in ("Field", "FieldInfo"):
@@ -162,6 +198,7 @@ class Shape(Struct):
         return self._compare(stored)[0]
 
     def _compare(self, stored: Shape) -> tuple[Shape, Obstacles]:
+        """Return the results of `after` and of `obstacles`."""
         shape, obstacles = deepcopy(self), Obstacles()
         if self.version < stored.version:
             obstacles.losses.append(
@@ -188,6 +225,7 @@ def name_of(fingerprint: bytes) -> str:
 
 
 def _without_defaults(layout: TypeLayout) -> TypeLayout:
+    """Return `layout` without the values of its defaults. Optional keys stay marked."""
     optional = {name: default for name, default in layout.defaults.items() if not default}
     return structs.replace(layout, defaults=optional)
 
@@ -195,7 +233,11 @@ def _without_defaults(layout: TypeLayout) -> TypeLayout:
 def _position_of_values(
     name: str, old: FieldLayout, new: FieldLayout, obstacles: Obstacles
 ) -> int | None:
-    """Compare the keys. Return the layout in `old` that the records of `new` continue."""
+    """Compare the keys of a field, and return where `old.value` describes the new records.
+
+    That is position 0, unless a dict becomes a table: its records are then the values of the dict.
+    If the keys do not match, add an obstacle and return None.
+    """
     if old.key is None and new.key is None:
         return 0
     if new.key is None:
