@@ -72,7 +72,7 @@ class Scheduler:
         self._changed = asyncio.Event()
 
     def wake(self, time: float = 0.0) -> None:
-        """Submit a claim at the latest when the wall clock reaches `time`. The default is at once."""
+        """Submit a claim when the wall clock reaches `time`, or earlier. 0 means at once."""
         if time < self._next_time:
             self._next_time = time
             self._changed.set()
@@ -135,7 +135,7 @@ class Scheduler:
         self.wake()
 
     async def _wait_until_due(self, claimed_at: float) -> None:
-        """Wait until the next claim is due. `claimed_at` is the wall clock before the last claim."""
+        """Wait until the next claim is due. `claimed_at` is the wall clock of the last one."""
         while True:
             time, elapsed = self._clocks()
             left = min(self._next_time - round(time, 6), self._next_elapsed - round(elapsed, 6))

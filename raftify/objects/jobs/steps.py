@@ -20,8 +20,8 @@ Invariants:
 
 - The changes of a timer's command and the deletion of the timer are one transaction, so a timer
   takes effect at most once.
-- A step has no effect if its job was cancelled or replaced: the name and the key must match. The
-  attempt must match, too, unless the step reports that an effect has happened.
+- `RunTimer` and `EndEffect` do nothing if their job was cancelled or replaced: the name and the key
+  must match. The attempt must match, too, unless the step reports that an effect has happened.
 - After its result is stored, an effect does not run again, even if the command of `then` fails.
 - A job never starts before its `time` on the leader's wall clock, and none is claimed during a
   pause.

@@ -309,7 +309,7 @@ class _ChildExecutor(Executor):
         return self._readers()
 
     def serve(self, channel: socket.socket) -> NoReturn:
-        """Answer the member's jobs. Raises EOFError or ConnectionError when the socket is closed."""
+        """Answer the member's jobs, until the socket raises EOFError or ConnectionError."""
         channel.set_inheritable(False)
         decode = msgpack.Decoder(ExecutorJob).decode
         while True:

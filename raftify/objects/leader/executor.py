@@ -276,7 +276,7 @@ class Executor:
     def _execute(
         self, job: ExecutorJob, head: Head, view: Overlay, batch: Batch
     ) -> ChangeEntry | None:
-        """Answer requests until the batch is full. Return their entry, or None if none is needed."""
+        """Answer requests until the batch is full. Return their entry, if they need one."""
         sessions = Sessions(view, max(head.elapsed, job.requests[0].monotonic + job.elapsed_offset))
         draft = _Draft(job, view, sessions, batch, [], head.revision, head.time, head.elapsed)
         clock, results = self._clock, batch.results
@@ -340,7 +340,7 @@ class Executor:
         return outcome.result
 
     def _step(self, draft: _Draft, request: Request) -> bytes:
-        """Run a step of a timer or an effect. It has no session, because only the leader sends it."""
+        """Run a `JobStep`. It needs no session, because the leader itself submits it."""
         step, available = decode_step(request.data), draft.job.available_bytes - draft.size
         transaction = StepTransaction(
             self._definition, draft.view, draft.context(request), available

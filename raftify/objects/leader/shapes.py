@@ -387,7 +387,7 @@ class ShapeSwitch:
         return True
 
     def _reason(self, obstacles: Obstacles, groups: list[tuple[int, ...]], same: list[int]) -> str:
-        """Return why the switch is refused, or "". `same` has the voters with the leader's shape."""
+        """Return why the switch is refused, or "". `same` has the voters with this shape."""
         if obstacles.forbidden:
             return self._conflict(obstacles)
         if self._failure and self._failure[0] == self._replica.head.id:

@@ -191,7 +191,7 @@ class FieldsForm(Form):
         return plain
 
     def _check_names(self, values: dict[str, Any]) -> None:
-        """Raise Mismatch for an attribute that is not a field, unless Python can create it again."""
+        """Raise Mismatch for an attribute that is not a field, unless it is only a cache."""
         for name in sorted(map(str, values.keys() - self._names)):
             is_cache = isinstance(getattr(self.owner, name, None), cached_property)
             if not is_cache and name != "__orig_class__":

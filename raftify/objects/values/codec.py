@@ -96,7 +96,7 @@ class Codec:
         return data
 
     def _equals(self, data: bytes, old: bytes | None) -> bool:
-        """Return True if `old` has the bytes `data` after this release has decoded and encoded it."""
+        """Return True if decoding and encoding `old` with this release gives `data`."""
         try:
             return old is not None and data == write_bytes(
                 self.form, self.form.read(unpack(old), 0)

@@ -55,7 +55,7 @@ class Obstacles:
             self.losses.append(f"the data of `{path}` would be lost")
 
     def reuse(self, path: str) -> None:
-        """Forbid the field `path`, because an earlier release has removed a field with this name."""
+        """Forbid the field `path`, because an earlier release has removed this name."""
         name = path.rpartition(".")[2]
         self.forbidden.append(
             f"`{path}` was removed earlier, and its name cannot be used again: give it another "

@@ -119,7 +119,7 @@ class FormBuilder:
         self._owner: Any = None
 
     def finish(self) -> None:
-        """Encode the defaults of the classes, which is possible only when all forms are complete."""
+        """Encode the defaults of the classes. This needs all forms to be complete."""
         for form in reversed(self.classes):
             form.encode_defaults()
 

@@ -352,7 +352,7 @@ class Method:
         raise self._exception(failure)
 
     def _exception(self, failure: _Failure) -> BaseException:
-        """Return the exception for `failure`, with the most specific class that this program has."""
+        """Return the exception for `failure`, with the closest class that this program has."""
         subclasses = {*_subclasses(self.raises)}
         for name in failure.classes:
             found = [kind for kind in self.raises if kind.__name__ == name]

@@ -15,7 +15,8 @@ Invariants:
 
 - The `name` of a shape is a hash of its fields, types and version. Commands, Python names, the
   order of the fields and the values of defaults have no effect on it.
-- The `fingerprint` also covers the defaults. Members report it to the leader.
+- The `fingerprint` also covers the defaults in the records' classes. Members report it to the
+  leader.
 - A removed name stays in the stored shape, and cannot be used again.
 - A plain `dict` can become a table with the same keys. No other change between a plain field and a
   table is allowed.

@@ -1,9 +1,9 @@
 """The watch of a client, which continues on another member after a failure.
 
 Each update from a member has the position after it: a revision and the cluster uid. The client
-keeps the last position in its request. For example, the stream from node 1 breaks after revision
-150. The client opens a stream to node 2 with `after=150`, and the program sees no gap and no
-repetition.
+keeps the last position in its request. For example, the stream from node 1 breaks when the client
+has revision 150. The client opens a stream to node 2 with `after=150`, and the program sees no gap
+and no repetition.
 
 Errors are handled in three ways:
 
