@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
@@ -14,7 +13,7 @@ from typing import Any, Final, Generic
 
 from raftify.concurrency.event_loop import keep_timers_running
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
-from raftify.concurrency.tasks import BackgroundTasks, Deadline, cancel_and_wait, run_shielded
+from raftify.concurrency.tasks import BackgroundTasks, cancel_and_wait, run_shielded
 from raftify.concurrency.threads import Executors, SerialExecutor
 from raftify.core.config import RaftConfig
 from raftify.core.raw_node import RawNode
@@ -65,6 +64,7 @@ from raftify.raft.node.snapshots.stop_snapshot import StopSnapshot
 from raftify.raft.node.snapshots.turns import SnapshotTurns
 from raftify.raft.node.start.cluster_finder import ClusterFinder
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery
+from raftify.raft.node.start.load_state import load_state
 from raftify.raft.node.start.open_store import can_campaign_at_start, release_storage
 from raftify.raft.node.start.rivals import Rivals
 from raftify.raft.node.status.metrics import MetricsCollector
@@ -114,7 +114,7 @@ class RaftNode(Generic[Machine_co]):
         log = WriteBehindLog(storage, self._on_snapshot_missing)
         self.context = self._create_context(log, transport, executors)
         self._runner = StateMachineRunner(state_machine, self.context.executors)
-        log.withholds_snapshot = lambda: self._runner.is_wrong
+        log.withholds_snapshot = lambda: self._runner.condition.is_wrong
         self._create_loop_parts(log)
         self._create_cluster_parts(cluster)
         self._create_status_parts()
@@ -259,10 +259,9 @@ class RaftNode(Generic[Machine_co]):
         self._raft_loop.on_probe = self._probes.receive
 
     def _can_serve(self) -> bool:
-        machine = self._runner.persistent
-        is_usable = not self._runner.is_wrong and (machine is None or machine.is_usable)
         is_leaving = self.state.is_quitting or self.state.pending_leave_calls
-        return is_usable and not (is_leaving or self._turns.is_busy or self.quota.problem())
+        is_hindered = is_leaving or self._turns.is_busy or self.quota.problem()
+        return self._runner.condition.may_lead and not is_hindered
 
     def _create_services(self) -> None:
         """Create the parts that answer callers and peers."""
@@ -418,15 +417,15 @@ class RaftNode(Generic[Machine_co]):
 
     async def _restore_and_listen(self) -> None:
         """Start the state machine and the transport. Campaign if no other node could lead."""
-        snapshot = self.storage.latest_snapshot()
-        await self._runner.load(self.storage.last_index())
-        if checkpoint := await self._persistent.open():
-            self._snapshots.on_resumed(checkpoint.applied, checkpoint.log_bytes)
-        else:
-            if not await self._stop_snapshot.restore() and not snapshot.is_empty():
-                await self._applier.restore_initial_snapshot(snapshot)
-            self.state.conf_applied_index = snapshot.metadata.index
-        await self._comparison.check_replay()
+        await load_state(
+            self.context,
+            runner=self._runner,
+            applier=self._applier,
+            persistent=self._persistent,
+            stop_snapshot=self._stop_snapshot,
+            snapshots=self._snapshots,
+            comparison=self._comparison,
+        )
         await self.quota.measure()
         await self.context.transport.start(self._peer_service)
         self.context.addresses.publish()
@@ -435,8 +434,8 @@ class RaftNode(Generic[Machine_co]):
         ):
             self._raft_loop.campaign_when_idle()
 
-    async def _run_tasks(self) -> None:
-        """Run the tasks of all parts until `_stop` is set or one of them fails."""
+    def _create_coroutines(self) -> dict[str, Coroutine[object, object, None]]:
+        """Return the coroutines that run as long as the node, by the name of their task."""
         on_tick = (
             self.context.queue.put_tick,
             self._snapshots.on_tick,
@@ -470,7 +469,12 @@ class RaftNode(Generic[Machine_co]):
             coroutines["directory-check"] = watch_log_directory(
                 check, self.context.executors.storage
             )
+        return coroutines
+
+    async def _run_tasks(self) -> None:
+        """Run the tasks of all parts until `_stop` is set or one of them fails."""
         name = f"raftify-{self.state.node_id}"
+        coroutines = self._create_coroutines()
         tasks = {n: asyncio.create_task(c, name=f"{name}-{n}") for n, c in coroutines.items()}
         stop = asyncio.create_task(self._stop.wait(), name=f"{name}-stop")
         try:
@@ -518,7 +522,7 @@ class RaftNode(Generic[Machine_co]):
         self.context.loop_executor.fail_all(self.state.stopped_error)
         self._snapshots.fail_requests(self.state.stopped_error)
         self.service.close()
-        self._runner.release_reads(fail=True)
+        self._runner.condition.close()
         self.readiness.close()
         self.state.notify()
 
@@ -535,7 +539,10 @@ class RaftNode(Generic[Machine_co]):
                 except Exception:
                     self.logger.exception("%s did not stop cleanly", self.state.label)
             if self._applying is not None:
-                await self._save_state(self._applying)
+                try:
+                    await self._stop_snapshot.apply_and_take(self._applying)
+                finally:
+                    await self._cancel(self._applying)
             await self.context.background.end(timeout=self.config.shutdown_timeout)
             await self._persistent.close(self._snapshots.log_bytes)
             await self._close_storage()
@@ -544,30 +551,6 @@ class RaftNode(Generic[Machine_co]):
                 self.state.running = RunningState.STOPPED
             self.state.notify()
             self._finished.set()
-
-    async def _save_state(self, applying: asyncio.Task[None]) -> None:
-        """At a clean stop, apply the committed entries and take a snapshot. Then end `applying`.
-
-        An entry that is left for the next start may run with another release than on other nodes.
-        """
-        deadline, runner = Deadline(self.config.shutdown_timeout), self._runner
-        runner.is_stopping.set()
-        applying.add_done_callback(lambda _: self.state.notify())
-
-        def is_idle() -> bool:
-            return applying.done() or runner.is_wrong or not self._applier.is_behind
-
-        try:
-            # A long backlog must leave time for the running batch and the snapshot.
-            for limit in (min(self.config.election_timeout, deadline.remaining() / 2), math.inf):
-                with suppress(DeadlineExceeded):
-                    timeout = min(limit, deadline.remaining())
-                    await self.state.wait_until(is_idle, timeout=timeout, what="applying the log")
-                self._applier.end_after_batch()
-            if not applying.done() and not runner.is_wrong:
-                await self._stop_snapshot.take(deadline.remaining())
-        finally:
-            await self._cancel(applying)
 
     async def _stop_transport(self) -> None:
         await self.context.transport.stop(grace=0.5)

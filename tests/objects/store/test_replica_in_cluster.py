@@ -409,11 +409,11 @@ async def test_a_leader_with_a_wrong_state_sends_no_snapshot(cluster: Cluster) -
     await behind.stop()
     await leader.call(partial(write, changes=Changes({b"a": b"1"})))
     await leader.raft.make_snapshot()
-    leader.runtime._runner.is_wrong = True
+    leader.runtime._runner.condition.differ_from_leader()
     behind.start()
     await asyncio.sleep(4)  # virtual time
     assert contents(behind.machine.reader()) == {}
-    leader.runtime._runner.is_wrong = False
+    leader.runtime._runner.condition.trust_as_leader()
     await cluster.until(lambda: contents(behind.machine.reader()) == {b"a": b"1"})
 
 

@@ -67,6 +67,7 @@ class Applier:
         self._latencies = latencies
         self._storage = storage
         self._runner = runner
+        self._condition = runner.condition
         self._on_applied = on_applied
         self._on_restored = on_restored
         self._logger = logger
@@ -141,18 +142,19 @@ class Applier:
         self._wake.set()
 
     async def restore_initial_snapshot(self, snapshot: Snapshot) -> None:
-        """Restore the latest snapshot when the node starts, before `run`.
-
-        A persistent state machine already has the state if it has not lost its data.
-        """
-        if self._runner.stored_index >= snapshot.metadata.index:
-            if SnapshotDescriptor.decode(snapshot.data).file_id:
-                with await self._open(snapshot) as file:
-                    await self._runner.restore_only_sessions(file)
-            self._finish_restore(snapshot)
-            return
+        """Restore the latest snapshot when the node starts, before `run`."""
         self._pending_snapshot_index = snapshot.metadata.index
         await self._restore(snapshot)
+
+    async def skip_initial_snapshot(self, snapshot: Snapshot) -> None:
+        """Continue after the latest snapshot, whose entries the state machine has stored itself.
+
+        Only the sessions are read from the snapshot, because the state machine does not store them.
+        """
+        if SnapshotDescriptor.decode(snapshot.data).file_id:
+            with await self._open(snapshot) as file:
+                await self._runner.restore_only_sessions(file)
+        self._finish_restore(snapshot)
 
     def resume(self, index: int) -> None:
         """Continue after `index`, whose state a `PersistentStateMachine` has kept, before `run`."""
@@ -192,18 +194,19 @@ class Applier:
             while self._snapshot is not None or self._can_apply():
                 snapshot, self._snapshot = self._snapshot, None
                 if snapshot is None:
-                    await (self._rebuild() if self._runner.damage else self._apply_batch())
+                    await (self._rebuild() if self._condition.damage else self._apply_batch())
                 elif snapshot.metadata.index >= self.applied:
                     # A requested snapshot also replaces the state at the same index.
                     await self._restore(snapshot)
 
     def _can_apply(self) -> bool:
-        return self.is_behind or (bool(self._runner.damage) and not self.expects_snapshot)
+        return self.is_behind or (bool(self._condition.damage) and not self.expects_snapshot)
 
     async def _rebuild(self) -> None:
         """Build the state at `applied` again from the latest snapshot and the log."""
         runner, snapshot = self._runner, self._storage.latest_snapshot()
-        self._logger.error("this node builds its state again; check the disk: %s", runner.damage)
+        damage = self._condition.damage
+        self._logger.error("this node builds its state again; check the disk: %s", damage)
         index = snapshot.metadata.index
         try:
             await runner.restore(0, None)
@@ -218,7 +221,7 @@ class Applier:
         except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
             await asyncio.sleep(FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
         else:
-            runner.end_damage()
+            self._condition.end_rebuild()
 
     async def _apply_batch(self) -> None:
         low = self.applied + 1
@@ -250,7 +253,7 @@ class Applier:
         try:
             results = await self._runner.apply(low, payloads)
         except StateMachineError as error:
-            if self._runner.damage and isinstance(error.__cause__, StorageCorrupted):
+            if self._condition.damage and isinstance(error.__cause__, StorageCorrupted):
                 return  # the rebuild ends before this batch
             raise StateMachineError(
                 f"{error}. This entry of term {entries[error.index - low].term} is committed and "
@@ -303,7 +306,7 @@ class Applier:
                 raise
             with file:
                 await self._runner.restore(index, file)
-            self._runner.end_damage()
+            self._condition.end_rebuild()
         self._finish_restore(snapshot)
 
     async def _open(self, snapshot: Snapshot) -> BinaryIO:

@@ -71,7 +71,7 @@ class PersistentState:
             logger.info("%s builds its state from the log: %s", self._state.label, reason)
         self._is_open = True
         await runner.restore(0, None)
-        runner.end_damage()
+        runner.condition.end_rebuild()
         return None
 
     def _mismatch(self, checkpoint: Checkpoint) -> str:
@@ -121,7 +121,7 @@ class PersistentState:
             return
         runner.is_stopping.set()
         data = None
-        if runner.is_consistent and state.applied:
+        if runner.condition.may_checkpoint and state.applied:
             with suppress(StorageError):  # a received snapshot has replaced the log
                 term = self._storage.term(state.applied)
                 checkpoint = self._owner(), state.applied, term, state.membership.index, log_bytes

@@ -124,10 +124,10 @@ class ReadBatcher:
         """See `Raft.read_index`. A damaged state is incomplete until it has been built again."""
         runner, end = self._runner, asyncio.get_running_loop().time() + timeout
         index: int = await self.read(None, timeout)
-        if runner.damage:
+        if runner.condition.damage:
             with naming_timeout(timeout):
                 await self._state.wait_until(
-                    lambda: not runner.damage,
+                    lambda: not runner.condition.damage,
                     timeout=max(end - asyncio.get_running_loop().time(), 0),
                     what="the repair of this node's state",
                 )

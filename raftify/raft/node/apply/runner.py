@@ -26,6 +26,7 @@ from raftify.errors import (
     StorageError,
     StorageFull,
 )
+from raftify.raft.node.apply.condition import StateCondition
 from raftify.raft.node.shared.state import StateMachineCall
 from raftify.raft.sessions import (
     REQUEST,
@@ -90,21 +91,15 @@ class StateMachineRunner:
         self.stored_index = 0
         #: The state machine keeps its state on a disk: it is `persistent`, or has `applied_index`.
         self.has_own_files = self.persistent is not None
-        #: The state differs from the correct one. No snapshot is taken of it.
-        self.is_wrong = False
-        #: A wrong or damaged state was replaced since the last snapshot began.
-        self._was_repaired = False
+        self.condition = StateCondition(self.persistent)
         #: The number of reads that wait for the running call.
         self.waiting_reads = 0
         self.sessions = SessionTable(state_machine)
-        self._may_read = asyncio.Event()
-        self._may_read.set()
         self._worker = executors.machine
         self._writer = executors.writer
         self._lock = asyncio.Lock()
         #: The call that holds the lock.
         self._call = StateMachineCall(state_machine)
-        self._is_inconsistent = False
         self._apply_is_async = inspect.iscoroutinefunction(state_machine.apply)
         # A persistent state machine can wait for disk space.
         self._has_short_entries = (
@@ -127,7 +122,8 @@ class StateMachineRunner:
             self._short_seconds = 0.0
             await asyncio.sleep(0)
         async with self._lock:
-            self._begin_change("apply")
+            self._set_call("apply")
+            self.condition.begin_apply()
             if first_index <= self.stored_index:
                 results = self._omit(first_index, payloads[: self.stored_index + 1 - first_index])
             elif self._apply_is_async:
@@ -135,7 +131,7 @@ class StateMachineRunner:
                     results = await self._apply_on_loop(first_index, payloads)
             elif not (results := self._apply_short(first_index, payloads)):
                 results = await self._run(self._apply_plain, first_index, payloads)
-            self._is_inconsistent = False
+            self.condition.end_apply()
             return results
 
     def _apply_short(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
@@ -172,27 +168,12 @@ class StateMachineRunner:
     async def restore(self, index: int, file: BinaryIO | None) -> None:
         """Replace the state by the one in `file`. None resets a persistent state machine."""
         async with self._lock:
-            self._begin_change("restore")
+            self._set_call("restore")
+            self.condition.begin_restore()
             self.state_machine.entry_index = index
             self.stored_index = 0
-            self._was_repaired |= bool(self.is_wrong or self.damage)
             await self._guard("restore", index, self._restore(file))
-            self._is_inconsistent = self.is_wrong = False
-        self._may_read.set()
-
-    @property
-    def may_read(self) -> bool:
-        """False between `hold_reads` and its end."""
-        return self._may_read.is_set()
-
-    def hold_reads(self) -> None:
-        """Let queries wait until `release_reads` or `restore`, because the state may be wrong."""
-        self._may_read.clear()
-
-    def release_reads(self, *, fail: bool = False) -> None:
-        """End `hold_reads`. With `fail`, the held queries and all later ones raise NodeStopped."""
-        self._is_inconsistent |= fail and not self._may_read.is_set()
-        self._may_read.set()
+            self.condition.end_restore()
 
     def _read_sessions(self, file: BinaryIO) -> BinaryIO:
         """Read the sessions from a snapshot file; return its remaining part. This can block."""
@@ -204,7 +185,7 @@ class StateMachineRunner:
         """Restore the sessions for a persistent state machine, which has its own state already."""
         await self._worker.run(self._read_sessions, file)
 
-    async def load(self, last_index: int) -> None:
+    async def read_applied_index(self, last_index: int) -> None:
         """Set `stored_index`. `last_index` is the end of this node's log.
 
         Raises:
@@ -234,15 +215,6 @@ class StateMachineRunner:
             self._set_call(name)
             return await self._guard(name, self.state_machine.entry_index, self._run(method))
 
-    def _begin_change(self, name: str) -> None:
-        """Mark the state machine as inconsistent until the caller has completed its change.
-
-        After an exception or a cancellation, its state matches no log index. A snapshot of it would
-        cause entries to be applied twice, so `_check_consistent` rejects all further calls.
-        """
-        self._set_call(name)
-        self._is_inconsistent = True
-
     def current_call(self, now: float) -> tuple[str, float]:
         """Return the name and the duration in seconds of the running call; ("", 0) if none runs."""
         call = self._call
@@ -270,27 +242,6 @@ class StateMachineRunner:
                 raise RuntimeError("the method raised StopIteration") from error
 
         return self._worker.run(run)
-
-    @property
-    def is_consistent(self) -> bool:
-        """True if the state is correct, and no change of it was interrupted or is running."""
-        return not (self._is_inconsistent or self.is_wrong or self.damage)
-
-    @property
-    def damage(self) -> str:
-        return "" if self.persistent is None else self.persistent.damage
-
-    def end_damage(self) -> None:
-        if self.persistent is not None:
-            self.persistent.damage = ""
-
-    def _check_consistent(self) -> None:
-        if damage := self.damage:
-            raise QueryFailed(f"this node builds its state again: {damage}")
-        if self._is_inconsistent:
-            raise NodeStopped(
-                "the state machine was stopped in the middle of an entry, or is wrong"
-            )
 
     async def _apply_on_loop(
         self, first_index: int, payloads: Sequence[bytes | None]
@@ -371,18 +322,18 @@ class StateMachineRunner:
 
     def _with_space(self, function: Callable[..., T], *args: object) -> T:
         """Call `function`. Repeat it while a persistent state machine has no space on its disk."""
-        if (machine := self.persistent) is None:
+        if self.persistent is None:
             return function(*args)
         while True:
             start = self._worker.clock()
             try:
                 result = function(*args)
             except StorageFull as error:
-                machine.lack_of_space = str(error)
+                self.condition.begin_wait_for_space(error)
                 if self.is_stopping.wait(max(_SPACE_RETRY_SECONDS, self._worker.clock() - start)):
                     raise
             else:
-                machine.lack_of_space = ""
+                self.condition.end_wait_for_space()
                 return result
 
     def _read_snapshot(self, machine: StreamingStateMachine, file: BinaryIO) -> None:
@@ -420,14 +371,15 @@ class StateMachineRunner:
         file = _SnapshotWriter(sink)
         try:
             async with self._lock_until_idle():
-                if self.damage:
+                if not self.condition.may_snapshot:
                     return None
-                self._check_consistent()
+                self.condition.check_intact()
                 metadata = get_metadata()
-                if metadata is None or self.is_wrong or metadata.index < self.stored_index:
+                if metadata is None or metadata.index < self.stored_index:
                     return None
                 self._set_call("snapshot")
-                start, self._was_repaired = loop.time(), False
+                self.condition.begin_snapshot()
+                start = loop.time()
                 encode = self.sessions.encode
                 file.header = await self._worker.run(encode) if len(self.sessions) else encode()
                 if isinstance(machine, StreamingStateMachine):
@@ -443,11 +395,7 @@ class StateMachineRunner:
         finally:
             file.stop()
         self.snapshot_seconds = loop.time() - start
-        return metadata if self.may_save_snapshot() else None
-
-    def may_save_snapshot(self) -> bool:
-        """Return False if the last snapshot can have a wrong or damaged state."""
-        return not (self.damage or self.is_wrong or self._was_repaired)
+        return metadata if self.condition.may_save_snapshot else None
 
     @asynccontextmanager
     async def _lock_until_idle(self) -> AsyncIterator[None]:
@@ -508,7 +456,7 @@ class StateMachineRunner:
 
     async def query(self, data: bytes) -> bytes:
         """Return the state machine's response to a query, or raise QueryFailed."""
-        await self._may_read.wait()
+        await self.condition.wait_for_verdict()
         return await self._read("query", self.state_machine.query, data)
 
     async def query_some(
@@ -532,7 +480,7 @@ class StateMachineRunner:
                 if clock() > end:
                     break
 
-        await self._may_read.wait()
+        await self.condition.wait_for_verdict()
         await self._read_on_thread("query", run)
 
     @property
@@ -568,7 +516,7 @@ class StateMachineRunner:
         """Return the encoded state machine, or raise QueryFailed."""
         machine = self.state_machine
         is_coroutine = has_default_encode(machine) and inspect.iscoroutinefunction(machine.snapshot)
-        await self._may_read.wait()
+        await self.condition.wait_for_verdict()
         return await self._read("encode", machine.snapshot if is_coroutine else machine.encode)
 
     async def _read(self, operation: str, method: Callable[..., object], *args: bytes) -> bytes:
@@ -626,7 +574,7 @@ class StateMachineRunner:
         finally:
             self.waiting_reads -= 1
         try:
-            self._check_consistent()
+            self.condition.check_intact()
         except BaseException:
             self._lock.release()
             raise

@@ -18,6 +18,7 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.raft.node.apply.applier import Applier, agreed_state, read_log
+from raftify.raft.node.apply.condition import Verdict
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
@@ -71,6 +72,7 @@ class StateComparison:
         self._interval = context.config.state_check_interval
         self._timeout = context.config.proposal_timeout
         self._runner = runner
+        self._condition = runner.condition
         self._executor = context.loop_executor
         self._storage = context.storage
         self._storage_worker = context.executors.storage
@@ -80,10 +82,6 @@ class StateComparison:
         #: The running digest of a `PersistentStateMachine`, by the index of its comparison.
         self._running: dict[int, asyncio.Future[bytes]] = {}
         self._start_index = context.storage.last_index()
-        #: The difference that `check_replay` has found again, if a leader's snapshot can repair it.
-        self._unrepaired: StateDiverged | None = None
-        #: The result of `RestartFiles.has_diverged`.
-        self._has_diverged = False
 
     # -- on the leader ----------------------------------------------------------------------
 
@@ -205,16 +203,17 @@ class StateComparison:
                 self._state.label,
                 command.index,
             )
-            self._runner.is_wrong = True
+            self._condition.differ_from_leader()
             self._background.add(
                 asyncio.create_task(self._follow_leader()), "install the leader's snapshot"
             )
-        elif (machine := self._runner.persistent) is not None:
-            machine.damage = f"its state at index {command.index} differs from the majority's"
-            await self._replace_state(StateDiverged(machine.damage, index=command.index))
+        elif self._runner.persistent is not None:
+            reason = f"its state at index {command.index} differs from the majority's"
+            error = StateDiverged(reason, index=command.index)
+            self._condition.differ_from_majority(error)
+            await self._replace_state(error)
         elif not self.is_accepted(command.index):
-            self._runner.is_wrong = True
-            self._runner.hold_reads()
+            self._condition.differ_from_majority(self._error(command.index))
             await self._set_diverged(has_diverged=True)
             raise self._error(command.index)
 
@@ -254,32 +253,33 @@ class StateComparison:
             StateDiverged: the state differs. If the previous process has ended with this error,
                 too, and there are other members, `run_applier` repairs the state instead.
         """
-        runner, state = self._runner, self._state
-        if not runner.has_digest:
+        condition, state = self._condition, self._state
+        if not self._runner.has_digest:
             return
-        runner.hold_reads()
+        condition.begin_check()
         if self._files is not None:
-            self._has_diverged = await self._storage_worker.run(self._files.has_diverged)
-        can_repair = self._has_diverged and {*state.membership.conf_state.voters} - {state.node_id}
-        if (machine := runner.persistent) is not None:
+            exists = await self._storage_worker.run(self._files.has_diverged)
+            condition.note_diverged_file(exists=exists)
+        other_voters = {*state.membership.conf_state.voters} - {state.node_id}
+        can_repair = condition.has_diverged_file and bool(other_voters)
+        if self._runner.persistent is not None:
             if can_repair:  # the state was built from a snapshot that may have the difference
-                runner.is_wrong = True
-                machine.damage = "its state differs from the majority's since before this start"
-                self._unrepaired = StateDiverged(machine.damage, index=state.applied)
+                reason = "its state differs from the majority's since before this start"
+                condition.differ_from_majority(StateDiverged(reason, index=state.applied))
                 return
         elif (
             (agreed := await self._last_agreed_state())
             and await self._differs(agreed)
             and not self.is_accepted(agreed.index)
         ):
-            runner.is_wrong = True
+            error = self._error(agreed.index)
+            condition.differ_from_majority(error)
             if can_repair:
-                self._unrepaired = self._error(agreed.index)
                 return
             await self._set_diverged(has_diverged=True)
-            raise self._error(agreed.index)
+            raise error
         await self._set_diverged(has_diverged=False)
-        runner.release_reads()
+        condition.pass_check()
 
     async def _last_agreed_state(self) -> CorrectState | None:
         """Return the last digest of a majority among the entries that the state lacks."""
@@ -298,7 +298,7 @@ class StateComparison:
         if agreed.index >= self._state.applied:
             await self._applier.replay(agreed.index)
             own = await self.compute(agreed.index)
-        return own != agreed.digest if own else self._has_diverged
+        return own != agreed.digest if own else self._condition.has_diverged_file
 
     def is_accepted(self, index: int) -> bool:
         """Return True if the operator has accepted a difference at `index`, and log that."""
@@ -323,8 +323,8 @@ class StateComparison:
         )
 
     async def _set_diverged(self, *, has_diverged: bool) -> None:
-        if self._files is not None and has_diverged != self._has_diverged:
-            self._has_diverged = has_diverged
+        if self._files is not None and has_diverged != self._condition.has_diverged_file:
+            self._condition.note_diverged_file(exists=has_diverged)
             try:
                 await self._storage_worker.run(self._files.set_diverged, has_diverged=has_diverged)
             except StorageError as error:
@@ -334,8 +334,8 @@ class StateComparison:
 
     async def run_applier(self) -> None:
         """Run the applier until cancelled. First repair a state that `check_replay` found wrong."""
-        if self._unrepaired is not None:
-            await self._replace_state(self._unrepaired)
+        if (error := self._condition.divergence) is not None:
+            await self._replace_state(error)
         await self._applier.run(self.apply)
 
     async def _replace_state(self, error: StateDiverged) -> None:
@@ -348,8 +348,6 @@ class StateComparison:
             StateDiverged: `error`, if no snapshot arrives within `Config.snapshot_timeout`.
         """
         state, applier = self._state, self._applier
-        self._runner.is_wrong = True
-        self._runner.hold_reads()
         self._logger.error("%s waits for the snapshot of a leader: %s", state.label, error)
         await self._set_diverged(has_diverged=True)
         deadline = Deadline(self._config.snapshot_timeout)
@@ -368,9 +366,9 @@ class StateComparison:
 
     async def _follow_leader(self) -> None:
         """Without a majority: request the leader's snapshot until it has replaced the state."""
-        while self._runner.is_wrong and self._runner.may_read:
+        while self._condition.verdict is Verdict.DIFFERS_FROM_LEADER:
             if self._state.is_leader:
-                self._runner.is_wrong = False  # no state is better than the leader's
+                self._condition.trust_as_leader()
                 return
             await self._request_snapshot()
             await asyncio.sleep(_REQUEST_INTERVAL)

@@ -158,7 +158,7 @@ class SnapshotManager:
         config, applied = self._config, self._state.applied
         snapshot = self._storage.latest_snapshot()
         latest = snapshot.metadata.index
-        if self._state.membership.index > applied or self._runner.damage or self._runner.is_wrong:
+        if self._state.membership.index > applied or not self._runner.condition.may_snapshot:
             return False
         now = asyncio.get_running_loop().time()
         if now < self._retry_time:
@@ -352,7 +352,7 @@ class SnapshotManager:
         """
 
         def save() -> bool:
-            if not self._runner.may_save_snapshot():
+            if not self._runner.condition.may_save_snapshot:
                 return False
             latest = self._storage.latest_snapshot()
             if latest != previous and latest.metadata.index >= snapshot.metadata.index:

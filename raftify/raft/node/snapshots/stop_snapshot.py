@@ -3,11 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import math
+from contextlib import suppress
 from dataclasses import replace
 from typing import BinaryIO
 
+from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Snapshot, SnapshotMetadata
-from raftify.errors import StateDiverged, StateMachineError, StorageCorrupted, StorageError
+from raftify.errors import (
+    DeadlineExceeded,
+    StateDiverged,
+    StateMachineError,
+    StorageCorrupted,
+    StorageError,
+)
 from raftify.raft.node.apply.applier import Applier, read_log
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
@@ -86,7 +95,7 @@ class StopSnapshot:
 
     async def _check_digest(self, files: RestartFiles, index: int, digest: bytes) -> None:
         """An incomplete snapshot loses the same data on each member, so they would still agree."""
-        self._runner.hold_reads()  # until the end of `StateComparison.check_replay`
+        self._runner.condition.begin_check()  # `StateComparison.check_replay` ends it
         restored = await self._comparison.compute(index)
         if restored not in (b"", digest) and not self._comparison.is_accepted(index):
             raise StateDiverged(
@@ -137,6 +146,33 @@ class StopSnapshot:
 
     # -- at the stop ------------------------------------------------------------------------
 
+    async def apply_and_take(self, applying: asyncio.Task[None]) -> None:
+        """At a clean stop, let the applier finish the committed entries, and take the snapshot.
+
+        An entry that is left for the next start may run with another release than on other nodes.
+        Both steps together take at most `Config.shutdown_timeout`.
+
+        Args:
+            applying: the task of the applier, which still runs. The caller cancels it afterwards.
+        """
+        config, condition = self._context.config, self._runner.condition
+        deadline = Deadline(config.shutdown_timeout)
+        self._runner.is_stopping.set()
+        applying.add_done_callback(lambda _: self._state.notify())
+
+        def is_idle() -> bool:
+            return applying.done() or condition.is_wrong or not self._applier.is_behind
+
+        # The first wait is for all committed entries. It is short, because a long backlog must
+        # leave time for the snapshot. The second wait is only for the batch that is still running.
+        for limit in (min(config.election_timeout, deadline.remaining() / 2), math.inf):
+            with suppress(DeadlineExceeded):
+                timeout = min(limit, deadline.remaining())
+                await self._state.wait_until(is_idle, timeout=timeout, what="applying the log")
+            self._applier.end_after_batch()
+        if not applying.done() and not condition.is_wrong:
+            await self.take(deadline.remaining())
+
     async def take(self, timeout: float) -> None:
         """Take the stop snapshot within `timeout` seconds, or log why that was not possible.
 
@@ -178,7 +214,7 @@ class StopSnapshot:
 
             def save() -> bool:
                 file_id, _, crc32 = sinks[0].finish()
-                if is_correct := self._runner.may_save_snapshot():
+                if is_correct := self._runner.condition.may_save_snapshot:
                     files.save_stop_snapshot(index, metadata.term, digest, file_id, crc32)
                 return is_correct
 

@@ -84,7 +84,7 @@ class HealthMonitor:
 
     @property
     def is_diverged(self) -> bool:
-        return self._runner.is_wrong
+        return self._runner.condition.is_wrong
 
     def on_tick(self) -> None:
         state, now = self._state, asyncio.get_running_loop().time()
@@ -147,7 +147,7 @@ class HealthMonitor:
                 self._delay_end - self._delay,
             )
         name, seconds = self._runner.current_call(now)
-        if self._runner.is_wrong:
+        if self._runner.condition.is_wrong:
             found["state machine"] = (
                 "the state has diverged, and the node waits for a leader's snapshot",
                 self._first_seen("state machine", now),
@@ -182,10 +182,9 @@ class HealthMonitor:
             f"program's {kind}" if is_problem_of_node(kind) else kind: text
             for kind, text in self._runner.state_machine.problems.items()
         }
-        machine = self._runner.persistent
-        if machine is not None and (cause := machine.lack_of_space):
+        if cause := self._runner.condition.lack_of_space:
             found["state machine"] = f"no entry is applied until there is disk space: {cause}"
-        elif damage := self._runner.damage:
+        elif damage := self._runner.condition.damage:
             found["state machine"] = f"the state is wrong, and this node replaces it: {damage}"
         return found
 

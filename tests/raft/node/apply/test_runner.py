@@ -95,9 +95,12 @@ async def test_a_snapshot_of_a_state_that_was_repaired_meanwhile_is_discarded(fa
     runner = StateMachineRunner(machine, Executors(worker, worker, writer))
     snapshot = asyncio.create_task(runner.snapshot(metadata, Mock()))
     assert await asyncio.to_thread(began.wait, 10)
-    machine.damage, runner.is_wrong = "a test" if fault == "damaged" else "", fault == "wrong"
+    if fault == "damaged":
+        machine.damage = "a test"
+    elif fault == "wrong":
+        runner.condition.differ_from_leader()
     await runner.restore(0, None)
-    runner.end_damage()
+    runner.condition.end_rebuild()
     gate.set()
     result = await snapshot
     await worker.close()

@@ -60,7 +60,7 @@ async def test_a_state_that_proves_wrong_behind_a_slow_write_is_not_saved(
     worker._latency.stalled = True
     taking = asyncio.ensure_future(node.raft.make_snapshot(timeout=20))
     await cluster.until(lambda: bool(worker._queue))
-    runner.is_wrong = True
+    runner.condition.differ_from_leader()
     node.unstall()
     await asyncio.gather(taking, return_exceptions=True)
     assert node.runtime.storage.latest_snapshot() == before

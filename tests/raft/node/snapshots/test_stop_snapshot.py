@@ -186,7 +186,7 @@ async def test_a_state_that_proves_wrong_during_the_sync_gets_none(
     node.disk_latency = 0.1
     stopping = asyncio.create_task(node.stop())
     await cluster.until(lambda: runner.snapshot_seconds is not None)
-    runner.is_wrong = True
+    runner.condition.differ_from_leader()
     await stopping
     node.start()
     await cluster.converge()

@@ -1,0 +1,221 @@
+"""StateCondition: knows whether the state of the state machine can be trusted."""
+
+from __future__ import annotations
+
+import asyncio
+from enum import Enum, auto
+
+from raftify.errors import InvariantViolation, NodeStopped, QueryFailed, StateDiverged, StorageFull
+from raftify.raft.state_machine import PersistentStateMachine
+
+
+class Verdict(Enum):
+    """The result of the comparisons of this node's state with the agreed digests."""
+
+    #: No comparison has found a difference since the state was loaded or replaced.
+    TRUSTED = auto()
+    #: The node starts, and has not yet compared the loaded state with the stored digests.
+    UNCHECKED = auto()
+    #: The digests had no majority, so the leader's state counts, and this state differs from it.
+    #: The node continues to apply entries while it requests the leader's snapshot.
+    DIFFERS_FROM_LEADER = auto()
+    #: The state differs from a digest on which a majority has agreed. The node applies no more
+    #: entries. It stops, or waits for a leader's snapshot.
+    DIFFERS_FROM_MAJORITY = auto()
+
+
+class StateCondition:
+    """The only place that changes the condition of the state. It does no I/O.
+
+    The event loop makes all transitions, except the two for disk space. Any thread can ask the
+    questions.
+    """
+
+    def __init__(self, persistent: PersistentStateMachine | None) -> None:
+        #: Stores `damage` and `lack_of_space`, because its own code uses them, too.
+        self._persistent = persistent
+        self._verdict = Verdict.TRUSTED
+        self._divergence: StateDiverged | None = None
+        self._has_diverged_file = False
+        #: `apply` or `restore` has begun and not finished, so the state matches no log index.
+        self._is_incomplete = False
+        #: A wrong or damaged state was replaced since the latest snapshot began.
+        self._was_repaired = False
+        #: The node stops, so no verdict may keep a query waiting.
+        self._is_closed = False
+        #: Set while queries need not wait for another verdict.
+        self._reads_released = asyncio.Event()
+        self._reads_released.set()
+
+    # -- questions --------------------------------------------------------------------------
+
+    @property
+    def may_read(self) -> bool:
+        """True if a query may see the state as soon as no other call of the state machine runs."""
+        return not (self._holds_reads or self.damage)
+
+    @property
+    def may_snapshot(self) -> bool:
+        """True if a snapshot may begin as soon as no other call of the state machine runs."""
+        return not (self.is_wrong or self.damage)
+
+    @property
+    def may_save_snapshot(self) -> bool:
+        """True if the state has been correct during the whole time since `begin_snapshot`."""
+        return self.may_snapshot and not self._was_repaired
+
+    @property
+    def may_checkpoint(self) -> bool:
+        """True if the next start may continue with the files of a persistent state machine."""
+        return self._verdict is Verdict.TRUSTED and not (self._is_incomplete or self.damage)
+
+    @property
+    def may_lead(self) -> bool:
+        """True if the state is correct and can change, so that this node could serve as leader."""
+        return not self.is_wrong and (self._persistent is None or self._persistent.is_usable)
+
+    @property
+    def verdict(self) -> Verdict:
+        return self._verdict
+
+    @property
+    def is_wrong(self) -> bool:
+        """True if a comparison has found a difference. This node's snapshot may contain it, too."""
+        return self._verdict in (Verdict.DIFFERS_FROM_LEADER, Verdict.DIFFERS_FROM_MAJORITY)
+
+    @property
+    def divergence(self) -> StateDiverged | None:
+        """The error that describes the verdict DIFFERS_FROM_MAJORITY. None for other verdicts."""
+        return self._divergence
+
+    @property
+    def has_diverged_file(self) -> bool:
+        """True if the file `DIVERGED` exists, which tells the next start about a difference."""
+        return self._has_diverged_file
+
+    @property
+    def damage(self) -> str:
+        """Why the files of a persistent state machine must be built again, or ""."""
+        return "" if self._persistent is None else self._persistent.damage
+
+    @property
+    def lack_of_space(self) -> str:
+        """The error after which a persistent state machine waits for disk space, or ""."""
+        return "" if self._persistent is None else self._persistent.lack_of_space
+
+    @property
+    def _holds_reads(self) -> bool:
+        return self._verdict in (Verdict.UNCHECKED, Verdict.DIFFERS_FROM_MAJORITY)
+
+    async def wait_for_verdict(self) -> None:
+        """Wait while the verdict forbids queries, but not after `close`."""
+        await self._reads_released.wait()
+
+    def check_intact(self) -> None:
+        """Raise unless the state machine may be called. Call it while no change runs.
+
+        Raises:
+            QueryFailed: the state is damaged, and the node builds it again.
+            NodeStopped: a change was interrupted, or the node stops with a state that no query
+                may see.
+        """
+        if damage := self.damage:
+            raise QueryFailed(f"this node builds its state again: {damage}")
+        if self._is_incomplete or (self._is_closed and self._holds_reads):
+            raise NodeStopped(
+                "the state machine was stopped in the middle of an entry, or is wrong"
+            )
+
+    # -- transitions: comparisons -----------------------------------------------------------
+
+    def begin_check(self) -> None:
+        """Record that the node starts, and will compare its state with a stored digest."""
+        self._change_verdict(Verdict.UNCHECKED, Verdict.TRUSTED, Verdict.UNCHECKED)
+
+    def pass_check(self) -> None:
+        """Record that the start has found no difference, or that the operator has accepted it."""
+        self._change_verdict(Verdict.TRUSTED, Verdict.UNCHECKED)
+
+    def differ_from_leader(self) -> None:
+        """Record that the state differs from the leader's, in a comparison without a majority."""
+        self._change_verdict(
+            Verdict.DIFFERS_FROM_LEADER, Verdict.TRUSTED, Verdict.DIFFERS_FROM_LEADER
+        )
+
+    def trust_as_leader(self) -> None:
+        """End DIFFERS_FROM_LEADER, because this node leads now: its own state counts."""
+        self._change_verdict(Verdict.TRUSTED, Verdict.DIFFERS_FROM_LEADER)
+
+    def differ_from_majority(self, error: StateDiverged) -> None:
+        """Record that the state differs from a digest on which a majority has agreed.
+
+        A persistent state machine also gets `damage`, because other threads read its files without
+        a call of the node.
+        """
+        self._change_verdict(Verdict.DIFFERS_FROM_MAJORITY, *Verdict)
+        self._divergence = error
+        if self._persistent is not None:
+            self._persistent.damage = str(error)
+
+    def note_diverged_file(self, *, exists: bool) -> None:
+        """Record that the file `DIVERGED` was found, or is being created or deleted."""
+        self._has_diverged_file = exists
+
+    def _change_verdict(self, new: Verdict, *allowed_before: Verdict) -> None:
+        if self._verdict not in allowed_before:
+            raise InvariantViolation(
+                f"the state cannot change from {self._verdict.name} to {new.name}"
+            )
+        self._verdict = new
+        self._divergence = None
+        if self._holds_reads and not self._is_closed:
+            self._reads_released.clear()
+        else:
+            self._reads_released.set()
+
+    # -- transitions: calls of the state machine --------------------------------------------
+
+    def begin_apply(self) -> None:
+        """Record that entries are being applied.
+
+        If an exception or a cancellation prevents `end_apply`, the state matches no log index. A
+        snapshot of it would cause entries to be applied twice, so `check_intact` raises from then.
+        """
+        self._is_incomplete = True
+
+    def end_apply(self) -> None:
+        self._is_incomplete = False
+
+    def begin_restore(self) -> None:
+        """Record that the state is being replaced. It is incomplete until `end_restore`."""
+        self._is_incomplete = True
+        if self.is_wrong or self.damage:
+            self._was_repaired = True
+
+    def end_restore(self) -> None:
+        """Record that the state was replaced. `damage` stays, because entries may be missing."""
+        self._is_incomplete = False
+        self._change_verdict(Verdict.TRUSTED, *Verdict)
+
+    def end_rebuild(self) -> None:
+        """Record that the files of a persistent state machine are new and complete."""
+        if self._persistent is not None:
+            self._persistent.damage = ""
+
+    def begin_snapshot(self) -> None:
+        """Record that a snapshot fixes the current state; see `may_save_snapshot`."""
+        self._was_repaired = False
+
+    def begin_wait_for_space(self, error: StorageFull) -> None:
+        """Record that a persistent state machine has raised `error`, and the call is repeated."""
+        assert self._persistent is not None
+        self._persistent.lack_of_space = str(error)
+
+    def end_wait_for_space(self) -> None:
+        assert self._persistent is not None
+        self._persistent.lack_of_space = ""
+
+    def close(self) -> None:
+        """Record that the node stops. Queries that the verdict forbids fail instead of waiting."""
+        self._is_closed = True
+        self._reads_released.set()
