@@ -15,7 +15,7 @@ from raftify.errors import PeerUnreachable
 from raftify.raft.config import Config
 from raftify.raft.peers import Peer
 from raftify.raft.transport.connection.channel import Dialer
-from raftify.raft.transport.outgoing import peer_stream
+from raftify.raft.transport.outgoing import reconnect_policy
 from raftify.raft.transport.outgoing.peer_stream import PeerStream
 from tests.raft.transport.fakes import LOGGER, FakeNode, Machines, message, snapshot_message
 from tests.support.ports import free_port
@@ -81,7 +81,7 @@ async def test_a_peer_that_connects_is_reached_without_delay(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise a follower that returns receives nothing for the delay, and campaigns."""
-    monkeypatch.setattr(peer_stream, "_RETRY", (0.05, 3600.0))
+    monkeypatch.setattr(reconnect_policy, "_RETRY", (0.05, 3600.0))
     one = await machines.start(1)
     one.transport._source = LongestDelay()
     port = free_port()

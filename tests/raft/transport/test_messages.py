@@ -21,7 +21,7 @@ from raftify.raft.config import Config
 from raftify.raft.peers import Peer
 from raftify.raft.transport.grpc_transport import GrpcTransport
 from raftify.raft.transport.interface import Handshake
-from raftify.raft.transport.outgoing import peer_stream
+from raftify.raft.transport.outgoing import peer_stream, reconnect_policy
 from raftify.raft.wire.framing import pack_batch
 from tests.raft.transport.fakes import (
     CLUSTER,
@@ -234,7 +234,7 @@ async def test_a_corrupted_batch_is_dropped(
     machines: Machines, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Without a checksum, one flipped bit could change index 9 to 8."""
-    monkeypatch.setattr(peer_stream, "_RETRY_REJECTED", (3 * PATIENCE, 3 * PATIENCE))
+    monkeypatch.setattr(reconnect_policy, "_RETRY_REJECTED", (3 * PATIENCE, 3 * PATIENCE))
     packed: list[bytes] = []
 
     def pack_and_damage(batch: Sequence[Message]) -> bytes:

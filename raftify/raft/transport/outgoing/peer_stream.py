@@ -17,7 +17,6 @@ from raftify.errors import (
     CertificateRejected,
     PeerRejected,
     PermissionDenied,
-    RaftifyError,
     TransportError,
 )
 from raftify.raft.config import Config
@@ -37,6 +36,12 @@ from raftify.raft.transport.connection.rpc_errors import (
     write,
 )
 from raftify.raft.transport.interface import PeerService
+from raftify.raft.transport.outgoing.reconnect_policy import (
+    REPEAT_INTERVAL,
+    Pause,
+    Reaction,
+    ReconnectPolicy,
+)
 from raftify.raft.transport.protocol.handshake import (
     is_accepted,
     negotiated_message_bytes,
@@ -108,26 +113,9 @@ class SendQueue:
 #: rate to a distant member. A larger one would block the event loop for longer.
 _BATCH_BYTES: Final = 2 << 20
 _NO_DELAY: Final = (0.0, 0.0)
-#: Range of the random delay before the next connection attempt, in seconds.
-_RETRY: Final = (0.05, 0.2)
-#: The same after a rejection, which usually needs an operator.
-_RETRY_REJECTED: Final = (0.8, 1.2)
-#: Maximum delay while the peer is down. It is half of the default election timeout: after a network
-#: failure, a follower must receive a message before it campaigns.
-_MAX_RETRY: Final = 0.5
-#: If the last stream error is older than this, the cause may be a single damaged batch. The stream
-#: is then reopened with the short delay: a follower without messages for one second starts an
-#: election.
-_ERROR_INTERVAL: Final = 5.0
-#: Seconds for which the queue is kept after the connection was lost: the peer may be restarting.
-_KEEP_QUEUE_SECONDS: Final = 1.0
-#: Minimum seconds between two `report_unreachable` calls. Raft needs only the first.
-_REPORT_INTERVAL: Final = 0.25
-#: Seconds after which an unchanged error is logged or reported again.
-_REPEAT_INTERVAL: Final = 60.0
 
 #: Status codes that mean that the peer or the network is down. Others are responses of the peer.
-_UNREACHABLE_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
+UNREACHABLE_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 _Call = grpc.aio.StreamUnaryCall[bytes, pb.MessagesClosed | None]
 
@@ -166,15 +154,7 @@ class PeerStream:
         self._closing = False
         self._was_connected = False
         self._last_attempt_failed_in_tls = False
-        self._lost_since: float | None = None
-        self._reported_at = -_REPORT_INTERVAL
-        #: The last reported rejection or TLS failure, and the time after which an equal one is
-        #: reported again.
-        self._reported_error: tuple[str, float] | None = None
-        #: The same for errors that ended an accepted stream.
-        self._stream_error: tuple[str, float] | None = None
-        self._last_error_at = -_ERROR_INTERVAL
-        self._retry = _RETRY
+        self._policy = ReconnectPolicy()
         #: Set when the peer has connected to this node.
         self._contacted = asyncio.Event()
         self._too_large_logged_at: float | None = None
@@ -187,9 +167,9 @@ class PeerStream:
         size = message_size(message)
         if size > max_reassembled_bytes(self._config):
             self._on_too_large(message, size)
-            self._report_unreachable(is_connected=self._lost_since is None)
+            self._on_dropped()
         elif self._closing or not self._queue.put(message, size):
-            self._report_unreachable(is_connected=self._lost_since is None)
+            self._on_dropped()
         elif self._latencies.is_on and self._timed is None:
             self._timed = (message, self._loop.time())
 
@@ -201,7 +181,7 @@ class PeerStream:
         """Send the queued messages for at most `grace` seconds, then stop."""
         self._closing = True
         self._queue.filled.set()
-        if self._lost_since is None and grace > 0:
+        if self._policy.is_connected and grace > 0:
             await asyncio.wait([self._task], timeout=grace)
         await settle(self._task)
 
@@ -234,7 +214,7 @@ class PeerStream:
             async with asyncio.timeout(delay - shortest):
                 await self._contacted.wait()
 
-    async def _connect_and_send(self) -> tuple[float, float]:
+    async def _connect_and_send(self) -> Pause:
         """Connect, and run one stream; return the range of the delay before the next one."""
         is_repeated, self._last_attempt_failed_in_tls = self._last_attempt_failed_in_tls, False
         try:
@@ -244,13 +224,12 @@ class PeerStream:
             self._last_attempt_failed_in_tls = is_tls_failure(error)
             # A node that stops also closes a connection during the handshake, but only once.
             if isinstance(error, CertificateRejected) or (is_repeated and is_tls_failure(error)):
-                self._on_untrusted(error)
-                return _RETRY_REJECTED
+                return self._on_tls_failure(error)
             return self._on_connection_lost(str(error))
         self._handshake = self._service.handshake(self._peer_id)
         return await self._run_stream(stub.Messages(metadata=peer_metadata(self._handshake)))
 
-    async def _run_stream(self, call: _Call) -> tuple[float, float]:
+    async def _run_stream(self, call: _Call) -> Pause:
         """Run one stream until it ends; return the range of the delay before the next one."""
         # A callback on the call itself would be a reference cycle that keeps the connection open.
         ending = self._loop.create_task(final_status(call), name=f"raftify-end-{self._peer_id}")
@@ -317,7 +296,7 @@ class PeerStream:
     def _on_too_large(self, message: Message, size: int) -> None:
         # Raft retries the message forever.
         now = self._loop.time()
-        if self._too_large_logged_at is None or now > self._too_large_logged_at + _REPEAT_INTERVAL:
+        if self._too_large_logged_at is None or now > self._too_large_logged_at + REPEAT_INTERVAL:
             self._too_large_logged_at = now
             self._logger.error(
                 "dropped a %s message of %d bytes for %s: it exceeds Config.max_send_queue_bytes "
@@ -329,96 +308,65 @@ class PeerStream:
                 self._config.max_grpc_message_bytes,
             )
 
+    def _on_dropped(self) -> None:
+        if self._policy.may_report_unreachable(self._loop.time()):
+            self._service.report_unreachable(self._peer_id, is_connected=self._policy.is_connected)
+
     def _on_connected(self) -> None:
-        # After a stream error, each attempt connects and soon fails again.
-        is_renewed = self._was_connected and self._lost_since is None
-        level = logging.INFO if self._stream_error is None and not is_renewed else logging.DEBUG
+        # While stream errors repeat, each attempt connects and soon fails again. A stream that is
+        # reopened for a new handshake is no news for an operator either.
+        is_reopened = self._was_connected and self._policy.is_connected
+        level = logging.DEBUG if self._policy.has_stream_errors or is_reopened else logging.INFO
         self._logger.log(level, "connected to %s", self._name)
         self._was_connected = True
         self._timed = None
-        self._lost_since = None
-        self._reported_error = None
-        self._retry = _RETRY
+        self._policy.on_connected()
 
-    def _on_end(self, error: grpc.aio.AioRpcError | None) -> tuple[float, float]:
-        if self._closing:
-            return _RETRY
-        if error is None and self._needs_new_handshake():
+    def _on_end(self, error: grpc.aio.AioRpcError | None) -> Pause:
+        """React to the end of a stream. `error` is None if the peer has ended it normally."""
+        if self._closing or (error is None and self._needs_new_handshake()):
             return _NO_DELAY
-        typed = typed_error_in(error) if error is not None else None
-        if isinstance(typed, PeerRejected):
-            self._on_rejected(typed)
-            return _RETRY_REJECTED
-        if isinstance(typed, PermissionDenied):
-            # The peer accepts a joining node as soon as it has the new membership.
-            since = self._lost_since
-            if since is not None and self._loop.time() - since > _KEEP_QUEUE_SECONDS:
-                self._on_rejected(typed)
-            return self._on_connection_lost(str(typed), logging.DEBUG)
-        if error is None or error.code() in _UNREACHABLE_CODES:
-            return self._on_connection_lost(
-                describe(error) if error is not None else "it closed the stream"
-            )
-        return self._on_stream_error(describe(error))
+        if error is None:
+            return self._on_connection_lost("it closed the stream")
+        typed = typed_error_in(error)
+        if isinstance(typed, PeerRejected | PermissionDenied):
+            reaction = self._policy.on_refused(typed, self._loop.time())
+            if reaction.log:
+                self._log_lost_connection(str(typed), logging.DEBUG)
+            return self._carry_out(reaction)
+        if error.code() in UNREACHABLE_CODES:
+            return self._on_connection_lost(describe(error))
+        reaction = self._policy.on_stream_error(describe(error), self._loop.time())
+        if reaction.log:
+            self._logger.warning("%s closed the message stream: %s", self._name, describe(error))
+        return self._carry_out(reaction)
 
-    def _on_untrusted(self, error: TransportError) -> None:
-        """Log a TLS failure as a warning: it needs an operator."""
-        now, text = self._loop.time(), str(error)
-        if _is_due(text, self._reported_error, now):
-            self._reported_error = (text, now + _REPEAT_INTERVAL)
-            self._logger.warning("TLS connection to %s failed: %s", self._name, text)
-        self._lost_since = now if self._lost_since is None else self._lost_since
-        self._queue.clear()
-        self._report_unreachable()
+    def _on_tls_failure(self, error: TransportError) -> Pause:
+        reaction = self._policy.on_tls_failure(str(error), self._loop.time())
+        if reaction.log:
+            self._logger.warning("TLS connection to %s failed: %s", self._name, str(error))
+        return self._carry_out(reaction)
 
-    def _on_connection_lost(self, reason: str, level: int = logging.INFO) -> tuple[float, float]:
-        """Return the range of the delay before the next attempt. It grows with each failure."""
-        now = self._loop.time()
-        if self._lost_since is None:
-            self._lost_since = now
-            self._stream_error = None
-            event = "lost connection to" if self._was_connected else "cannot connect yet to"
-            self._logger.log(level, "%s %s: %s", event, self._name, reason)
-        elif now - self._lost_since > _KEEP_QUEUE_SECONDS:
-            self._queue.clear()
-        self._report_unreachable()
-        shortest, longest = pause = self._retry
-        self._retry = (shortest, min(2 * longest, _MAX_RETRY))
-        return pause
+    def _on_connection_lost(self, reason: str) -> Pause:
+        reaction = self._policy.on_connection_lost(self._loop.time())
+        if reaction.log:
+            self._log_lost_connection(reason, logging.INFO)
+        return self._carry_out(reaction)
 
-    def _on_stream_error(self, reason: str) -> tuple[float, float]:
-        """Handle an error response of the peer: damaged data, different settings, or a bug.
+    def _log_lost_connection(self, reason: str, level: int) -> None:
+        event = "lost connection to" if self._was_connected else "cannot connect yet to"
+        self._logger.log(level, "%s %s: %s", event, self._name, reason)
 
-        Return the range of the delay before the next attempt.
-        """
-        now, before = self._loop.time(), self._last_error_at
-        self._last_error_at = now
-        if self._lost_since is None:
-            self._lost_since = now
-        if _is_due(reason, self._stream_error, now):
-            self._stream_error = (reason, now + _REPEAT_INTERVAL)
-            self._logger.warning("%s closed the message stream: %s", self._name, reason)
-        self._queue.clear()
-        self._report_unreachable()
-        return _RETRY if now - before >= _ERROR_INTERVAL else _RETRY_REJECTED
-
-    def _on_rejected(self, error: RaftifyError) -> None:
-        self._lost_since = self._loop.time() if self._lost_since is None else self._lost_since
-        self._queue.clear()
-        # The attributes count, too: the node reacts when NodeRemoved.acked_by_quorum becomes True.
-        now, text = self._loop.time(), f"{type(error).__name__} {vars(error)}: {error}"
-        if _is_due(text, self._reported_error, now):
-            self._reported_error = (text, now + _REPEAT_INTERVAL)
-            self._service.report_rejected(self._peer_id, error)
-        self._report_unreachable()
-
-    def _report_unreachable(self, *, is_connected: bool = False) -> None:
-        now = self._loop.time()
-        if now - self._reported_at >= _REPORT_INTERVAL:
-            self._reported_at = now
-            self._service.report_unreachable(self._peer_id, is_connected=is_connected)
+    def _carry_out(self, reaction: Reaction) -> Pause:
+        carry_out(reaction, self._queue, self._service, self._peer_id)
+        return reaction.pause
 
 
-def _is_due(text: str, last: tuple[str, float] | None, now: float) -> bool:
-    """Return True if an error is new. `last` has the previous text, and the time to repeat it."""
-    return last is None or text != last[0] or now > last[1]
+def carry_out(reaction: Reaction, queue: SendQueue, service: PeerService, peer_id: int) -> None:
+    """Clear `queue` and report to the node, as `reaction` demands. The caller logs and pauses."""
+    if reaction.clear_queue:
+        queue.clear()
+    if reaction.rejection is not None:
+        service.report_rejected(peer_id, reaction.rejection)
+    if reaction.report_unreachable:
+        service.report_unreachable(peer_id)
