@@ -266,13 +266,7 @@ class SimulatedNode(Generic[Machine_co]):
             # A new node has no id yet. Observers need a unique one.
             self.id = identity.node_id or -int(identity.store_id, 16)
         self.machine = cluster.make_machine()
-        means = [lambda: self.disk_latency, lambda: self.apply_latency, lambda: self.disk_latency]
-        self._latencies = [Latency(random_latency(random, mean)) for mean in means]
-        read_count = random_read_count(Random(random.getrandbits(64)))
-        self._workers = [
-            SimulatedWorker(cluster.loop, process, self._latencies[_STORAGE], read_count),
-            *(SimulatedWorker(cluster.loop, process, latency) for latency in self._latencies[1:]),
-        ]
+        executors = self._create_threads(process, random)
         transport = SimulatedTransport(
             cluster.network, self._host, self.address, config, random, self._on_send
         )
@@ -285,12 +279,24 @@ class SimulatedNode(Generic[Machine_co]):
             transport=transport,
             random=Random(random.getrandbits(64)),
             logger=cluster.logger,
-            executors=Executors(*self._workers),
+            executors=executors,
             cluster=replace(settings, was_member=self.storage.was_set_aside),
         )
         self._runtime.state.on_change = self.on_step
         self.facade = Raft(self._runtime)
         self.task = cluster.loop.create_task(self._run(self.facade), name="run")
+
+    def _create_threads(self, process: Process, random: Random) -> Executors:
+        """Create the simulated threads for the storage, the state machine and the snapshots."""
+        loop = self.cluster.loop
+        means = [lambda: self.disk_latency, lambda: self.apply_latency, lambda: self.disk_latency]
+        self._latencies = [Latency(random_latency(random, mean)) for mean in means]
+        read_count = random_read_count(Random(random.getrandbits(64)))
+        self._workers = [
+            SimulatedWorker(loop, process, self._latencies[_STORAGE], read_count),
+            *(SimulatedWorker(loop, process, latency) for latency in self._latencies[1:]),
+        ]
+        return Executors(*self._workers)
 
     async def _run(self, raft: Raft) -> None:
         how = STOP
