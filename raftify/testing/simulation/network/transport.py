@@ -1,8 +1,8 @@
 """The transport of a simulated node.
 
 It packs, splits and checks messages and snapshot chunks with the same code as the gRPC transport,
-and reacts to errors in the same way: a corrupt batch ends the stream, and the sender opens a new
-one. Only gRPC itself is replaced by `SimulatedNetwork`.
+and reacts to failures with the same `ReconnectPolicy`. For example, a corrupt batch ends the
+stream, and the sender opens a new one. Only gRPC itself is replaced by `SimulatedNetwork`.
 """
 
 from __future__ import annotations
@@ -27,9 +27,11 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config
 from raftify.raft.peers import Peer
+from raftify.raft.transport.connection.rpc_errors import status_of
 from raftify.raft.transport.incoming.snapshot_receiver import IncomingSnapshot
 from raftify.raft.transport.interface import Handshake, PeerService, RemoteNode, Transport
-from raftify.raft.transport.outgoing.peer_stream import SendQueue
+from raftify.raft.transport.outgoing.peer_stream import UNREACHABLE_CODES, SendQueue, carry_out
+from raftify.raft.transport.outgoing.reconnect_policy import Reaction, ReconnectPolicy
 from raftify.raft.transport.outgoing.snapshot_sender import SnapshotQueue
 from raftify.raft.transport.protocol.handshake import (
     check_messages,
@@ -62,16 +64,6 @@ _BATCH_BYTES: Final = 1 << 18
 _CHUNK_BYTES: Final = 1 << 16
 #: The response to an accepted connection or snapshot chunk. All other responses are encoded errors.
 _OK: Final = b""
-
-# The following values are those of `PeerStream`, in seconds.
-#: Minimum and maximum pause before a new connection attempt, normally and after a rejection.
-_RETRY: Final = (0.05, 0.2)
-_RETRY_REJECTED: Final = (0.8, 1.2)
-#: After two stream errors within this time, the longer pause is used.
-_MIN_ERROR_INTERVAL: Final = 5.0
-#: For this time after the connection was lost, the queue keeps its messages.
-_KEEP_WHILE_LOST: Final = 1.0
-_REPORT_INTERVAL: Final = 0.25
 
 #: Mean seconds until a duplicate of a snapshot is sent.
 _DUPLICATE_DELAY: Final = 1.0
@@ -131,6 +123,12 @@ class SimulatedTransport(Transport):
         if self._snapshots is not None:
             self._snapshots.update_addresses(addresses)
 
+    def on_contact(self, node_id: int) -> None:
+        """Shorten the pause of the stream to `node_id`, which has just connected to this node."""
+        stream = self._peer_streams.get(node_id)
+        if stream is not None:
+            stream.on_contact()
+
     def send(self, messages: Sequence[Message]) -> None:
         for message in messages:
             self._on_send(message)
@@ -171,10 +169,9 @@ class SimulatedTransport(Transport):
 
 
 class _PeerStream:
-    """Sends messages to one peer in order, and reconnects after errors.
+    """Sends messages to one peer in order, and reconnects as `ReconnectPolicy` decides.
 
-    Like `raftify.raft.transport.outgoing.peer_stream`, it drops messages while the peer is
-    unreachable.
+    It has the role of the real `PeerStream`, but uses callbacks, which are faster than a task.
     """
 
     def __init__(self, transport: SimulatedTransport, peer_id: int, address: str) -> None:
@@ -187,23 +184,35 @@ class _PeerStream:
         self._queue = SendQueue(transport.config.max_send_queue_bytes)
         self._connection: _Connection | None = None
         self._connecting = False
-        self._retry_scheduled = False
+        self._policy = ReconnectPolicy()
+        #: The timer of the next connection attempt; None outside of a pause.
+        self._retry: asyncio.TimerHandle | None = None
+        #: The time of that attempt if the peer connects to this node during the pause.
+        self._earliest_retry = 0.0
+        #: True if the peer has connected to this node since the last attempt began.
+        self._was_contacted = False
         self._flush_scheduled = False
         self._closed = False
-        self._lost_since: float | None = None
-        self._last_error_at = -_MIN_ERROR_INTERVAL
-        self._reported_at = -_REPORT_INTERVAL
         # The gRPC transport also connects before there is a message.
         self._loop.call_soon(self._flush)
 
     def put(self, message: Message) -> None:
         """Send `message`. If the queue is full, drop it and report the peer as unreachable."""
         if self._closed or not self._queue.put(message, message_size(message)):
-            self._report_unreachable()
+            if self._policy.may_report_unreachable(self._loop.time()):
+                service = self._transport.service
+                service.report_unreachable(self._peer_id, is_connected=self._policy.is_connected)
         elif not self._flush_scheduled:
             # All messages of one iteration of the node's main loop are sent in one batch.
             self._flush_scheduled = True
             self._loop.call_soon(self._flush)
+
+    def on_contact(self) -> None:
+        """Use the shortest pause: the peer has just connected to this node."""
+        self._was_contacted = True
+        if self._retry is not None:
+            self._retry.cancel()
+            self._retry = self._loop.call_at(self._earliest_retry, self._on_retry)
 
     def close(self) -> None:
         """Send the queued messages if there is a connection, then close it."""
@@ -237,9 +246,10 @@ class _PeerStream:
                 connection.is_stalled = link.conditions.is_too_large(data)
 
     def _connect(self) -> None:
-        if self._connecting or self._retry_scheduled:
+        if self._connecting or self._retry is not None:
             return
         self._connecting = True
+        self._was_contacted = False
         transport = self._transport
         handshake = transport.service.handshake(self._peer_id)
         ports: list[Port] = []
@@ -251,6 +261,7 @@ class _PeerStream:
             except RaftifyError as error:
                 reply(encode_error(error))
             else:
+                port.service.on_contact(handshake.from_id)
                 reply(_OK)
 
         request = self.network.request(self.host, self.address, b"", "connect", serve)
@@ -262,12 +273,12 @@ class _PeerStream:
             try:
                 response = request.result()
             except ConnectionBroken:
-                self._on_connection_lost()
+                self._on_failure(None)
                 return
             if response != _OK:
-                self._on_rejected(decode_error(response))
+                self._on_failure(decode_error(response))
                 return
-            self._lost_since = None
+            self._policy.on_connected()
             self._connection = _Connection(self, ports[0], handshake)
             self._flush()
 
@@ -283,53 +294,31 @@ class _PeerStream:
         if connection is not self._connection or self._closed:
             return
         self._disconnect()
-        if error is None:
-            self._on_connection_lost()
-        else:
-            self._on_rejected(decode_error(error))
+        self._on_failure(None if error is None else decode_error(error))
 
-    def _on_rejected(self, error: RaftifyError) -> None:
-        if isinstance(error, PermissionDenied | NodeStopped):
-            self._on_connection_lost()
-            return
+    def _on_failure(self, error: RaftifyError | None) -> None:
+        """Pause and reconnect. `error` is the response of the peer; None if there was none."""
+        reaction = self._reaction_to(error)
+        carry_out(reaction, self._queue, self._transport.service, self._peer_id)
+        shortest, longest = reaction.pause
+        delay = (
+            shortest if self._was_contacted else self._transport.random.uniform(shortest, longest)
+        )
+        self._earliest_retry = self._loop.time() + shortest
+        self._retry = self._loop.call_later(delay, self._on_retry)
+
+    def _reaction_to(self, error: RaftifyError | None) -> Reaction:
         now = self._loop.time()
-        self._lost_since = now if self._lost_since is None else self._lost_since
-        self._queue.clear()
-        pause = _RETRY_REJECTED
-        if isinstance(error, PeerRejected):
-            self._transport.service.report_rejected(self._peer_id, error)
-        else:
-            if now - self._last_error_at >= _MIN_ERROR_INTERVAL:
-                pause = _RETRY
-            self._last_error_at = now
-        self._report_unreachable()
-        self._retry(pause)
-
-    def _on_connection_lost(self) -> None:
-        now = self._loop.time()
-        if self._lost_since is None:
-            self._lost_since = now
-        elif now - self._lost_since > _KEEP_WHILE_LOST:
-            self._queue.clear()
-        self._report_unreachable()
-        self._retry(_RETRY)
-
-    def _retry(self, pause: tuple[float, float]) -> None:
-        if self._retry_scheduled:
-            return
-        self._retry_scheduled = True
-        self._loop.call_later(self._transport.random.uniform(*pause), self._on_retry)
+        if isinstance(error, PeerRejected | PermissionDenied):
+            return self._policy.on_refused(error, now)
+        if error is None or status_of(error) in UNREACHABLE_CODES:
+            return self._policy.on_connection_lost(now)
+        return self._policy.on_stream_error(str(error), now)
 
     def _on_retry(self) -> None:
-        self._retry_scheduled = False
-        if not self._closed and self._connection is None:
+        self._retry = None
+        if not self._closed:
             self._connect()
-
-    def _report_unreachable(self) -> None:
-        now = self._loop.time()
-        if now - self._reported_at >= _REPORT_INTERVAL:
-            self._reported_at = now
-            self._transport.service.report_unreachable(self._peer_id)
 
 
 class _Connection:
