@@ -4,7 +4,7 @@
 
 1. Define it in raft_service.proto (see protos/) and run `make generate WHAT=protos`.
 2. Add a method to `NodeApi` (interface.py) and implement it in `NodeService` (node/service/).
-3. Add a handler and an `Rpc` to this module.
+3. Add a handler with the decorator `_rpc` to this module.
 4. Add the caller's side to `RpcClient`.
 5. Add a public method to `RaftServiceClient` or `Raft`, or a command to raftify-cli, if users need
    it.
@@ -16,6 +16,8 @@ cluster. ProposeStream has the roles of Propose, and also carries the requests f
 QueryStream has the roles of Query, and also carries the ReadIndex of members. The unary Propose and
 Query serve generated stubs in other languages, and the simulation.
 """
+
+# ruff: noqa: N802 - the decorator `_rpc` turns each handler into a constant
 
 from __future__ import annotations
 
@@ -142,32 +144,65 @@ class Rpc(Generic[Q, A]):
         return response
 
 
-async def _propose(node: NodeApi, request: pb.ProposeRequest, timeout: float) -> pb.ProposeResponse:
+_MEMBER: Final = (CallerRole.MEMBER,)
+_ADMIN: Final = (*_MEMBER, CallerRole.ADMINISTRATOR)
+#: A non-member can only add itself; see `authorization.check_request`.
+_JOIN: Final = (*_ADMIN, CallerRole.NON_MEMBER)
+_WRITE: Final = (*_ADMIN, CallerRole.CLIENT)
+_READ: Final = (*_WRITE, CallerRole.READ_ONLY)
+_ALL: Final = tuple(CallerRole)
+
+_rpcs: Final[dict[str, Rpc[Any, Any]]] = {}
+#: All unary RPCs, by their name in raft_service.proto.
+RPCS: Final[Mapping[str, Rpc[Any, Any]]] = MappingProxyType(_rpcs)
+
+
+def _rpc(
+    name: str, default_timeout: str, roles: tuple[CallerRole, ...], **flags: bool
+) -> Callable[[Callable[[NodeApi, Q, float], Awaitable[A]]], Rpc[Q, A]]:
+    """Return a decorator that replaces a handler with its `Rpc`, and adds that to `RPCS`.
+
+    The arguments are the attributes of `Rpc`.
+    """
+
+    def register(handler: Callable[[NodeApi, Q, float], Awaitable[A]]) -> Rpc[Q, A]:
+        rpc = _rpcs[name] = Rpc(name, handler, default_timeout, roles, **flags)
+        return rpc
+
+    return register
+
+
+@_rpc("Propose", "proposal_timeout", _WRITE, has_payload=True, for_leader=True)
+async def PROPOSE(node: NodeApi, request: pb.ProposeRequest, timeout: float) -> pb.ProposeResponse:
     result = await node.propose(request.data, timeout=timeout)
     return pb.ProposeResponse(result=result, applied_index=node.applied_index)
 
 
-async def _read_index(
+@_rpc("ReadIndex", "proposal_timeout", _READ, is_mutation=False, for_leader=True)
+async def READ_INDEX(
     node: NodeApi, _request: pb.ReadIndexRequest, timeout: float
 ) -> pb.ReadIndexResponse:
     return pb.ReadIndexResponse(index=await node.read_index(timeout=timeout))
 
 
-async def _query(node: NodeApi, request: pb.QueryRequest, timeout: float) -> pb.QueryResponse:
+@_rpc("Query", "proposal_timeout", _READ, is_mutation=False, has_payload=True, for_leader=True)
+async def QUERY(node: NodeApi, request: pb.QueryRequest, timeout: float) -> pb.QueryResponse:
     result = await node.query(
         request.data, timeout=timeout, stale=request.stale, local=request.local
     )
     return pb.QueryResponse(result=result)
 
 
-async def _read_stream(
+@_rpc("ReadStream", "request_timeout", _READ, is_mutation=False)
+async def READ_STREAM(
     node: NodeApi, request: pb.ReadStreamRequest, timeout: float
 ) -> pb.ReadStreamResponse:
     part = await node.read_stream(request.stream_id, request.data, timeout=timeout)
     return pb.ReadStreamResponse(stream_id=part.stream_id, message=part.message)
 
 
-async def _initialize(
+@_rpc("Initialize", "conf_change_request_timeout", _ADMIN)
+async def INITIALIZE(
     node: NodeApi, request: pb.InitializeRequest, timeout: float
 ) -> pb.ChangeConfigResponse:
     peers = initial_peers_from_wire(request.members)
@@ -175,7 +210,8 @@ async def _initialize(
     return _changed(membership)
 
 
-async def _request_id(
+@_rpc("RequestId", "proposal_timeout", _JOIN, for_leader=True)
+async def REQUEST_ID(
     node: NodeApi, request: pb.RequestIdRequest, timeout: float
 ) -> pb.RequestIdResponse:
     ticket = await node.request_id(request.raft_addr, request.identity, timeout=timeout)
@@ -191,7 +227,8 @@ async def _request_id(
     )
 
 
-async def _change_config(
+@_rpc("ChangeConfig", "conf_change_request_timeout", _JOIN, for_leader=True)
+async def CHANGE_CONFIG(
     node: NodeApi, request: pb.ChangeConfigRequest, timeout: float
 ) -> pb.ChangeConfigResponse:
     change = codec.conf_change_from_wire(request.change)
@@ -201,35 +238,43 @@ async def _change_config(
     return _changed(membership)
 
 
-async def _leave_joint(
-    node: NodeApi, _request: pb.Empty, timeout: float
-) -> pb.ChangeConfigResponse:
+@_rpc("LeaveJoint", "conf_change_request_timeout", _ADMIN, for_leader=True)
+async def LEAVE_JOINT(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.ChangeConfigResponse:
     membership = await node.leave_joint(timeout=timeout)
     return _changed(membership)
 
 
-async def _raise_feature_level(
+@_rpc("RaiseFeatureLevel", "conf_change_request_timeout", _ADMIN, for_leader=True)
+async def RAISE_FEATURE_LEVEL(
     node: NodeApi, _request: pb.Empty, timeout: float
 ) -> pb.ChangeConfigResponse:
     membership = await node.raise_feature_level(timeout=timeout)
     return _changed(membership)
 
 
-async def _block_machines(
+@_rpc("BlockMachines", "conf_change_request_timeout", _ADMIN, for_leader=True)
+async def BLOCK_MACHINES(
     node: NodeApi, request: pb.BlockMachinesRequest, timeout: float
 ) -> pb.ChangeConfigResponse:
     names, unblock = tuple(request.machines.names), request.machines.unblock
     return _changed(await node.block_machines(names, unblock=unblock, timeout=timeout))
 
 
-async def _wait_for_member(
+# Not for clients, because the leader checks each waiting call after each write.
+@_rpc(
+    "WaitUntilCaughtUp", "conf_change_request_timeout", _ADMIN, is_mutation=False, for_leader=True
+)
+async def WAIT_UNTIL_CAUGHT_UP(
     node: NodeApi, request: pb.WaitUntilCaughtUpRequest, timeout: float
 ) -> pb.WaitUntilCaughtUpResponse:
     matched = await node.wait_for_member(request.node_id, timeout=timeout)
     return pb.WaitUntilCaughtUpResponse(matched=matched)
 
 
-async def _get_peers(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.GetPeersResponse:
+# `any_cluster`: a client compares the cluster itself, because a recovered cluster has another
+# unique id.
+@_rpc("GetPeers", "request_timeout", _ALL, is_mutation=False, any_cluster=True)
+async def GET_PEERS(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.GetPeersResponse:
     view = await node.get_peers(timeout=timeout)
     return pb.GetPeersResponse(
         node_id=view.node_id,
@@ -241,7 +286,8 @@ async def _get_peers(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.Ge
     )
 
 
-async def _discover(
+@_rpc("Discover", "request_timeout", _JOIN, is_mutation=False, any_cluster=True)
+async def DISCOVER(
     node: NodeApi, request: pb.DiscoverRequest, timeout: float
 ) -> pb.DiscoverResponse:
     answer = await node.discover(
@@ -258,30 +304,35 @@ async def _discover(
     )
 
 
-async def _set_peers(node: NodeApi, request: pb.SetPeersRequest, timeout: float) -> pb.Empty:
+@_rpc("SetPeers", "conf_change_request_timeout", _ADMIN, for_leader=True)
+async def SET_PEERS(node: NodeApi, request: pb.SetPeersRequest, timeout: float) -> pb.Empty:
     await node.set_peers([peer_from_wire(p) for p in request.peers], timeout=timeout)
     return pb.Empty()
 
 
-async def _transfer_leader(
+@_rpc("TransferLeader", "conf_change_request_timeout", _ADMIN, for_leader=True)
+async def TRANSFER_LEADER(
     node: NodeApi, request: pb.TransferLeaderRequest, timeout: float
 ) -> pb.TransferLeaderResponse:
     leader_id = await node.transfer_leader(request.to, timeout=timeout)
     return pb.TransferLeaderResponse(leader_id=leader_id)
 
 
-async def _make_snapshot(
+@_rpc("CreateSnapshot", "snapshot_timeout", _ADMIN)
+async def CREATE_SNAPSHOT(
     node: NodeApi, _request: pb.Empty, timeout: float
 ) -> pb.CreateSnapshotResponse:
     return pb.CreateSnapshotResponse(index=await node.make_snapshot(timeout=timeout))
 
 
-async def _backup(node: NodeApi, request: pb.BackupRequest, timeout: float) -> pb.BackupResponse:
+@_rpc("Backup", "proposal_timeout", _ADMIN, is_mutation=False)
+async def BACKUP(node: NodeApi, request: pb.BackupRequest, timeout: float) -> pb.BackupResponse:
     chunk = await node.backup(request.backup_id, timeout=timeout, stale=request.stale)
     return pb.BackupResponse(**asdict(chunk))
 
 
-async def _snapshot_turn(
+@_rpc("SnapshotTurn", "request_timeout", _MEMBER, is_mutation=False)
+async def SNAPSHOT_TURN(
     node: NodeApi, request: pb.SnapshotTurnRequest, timeout: float
 ) -> pb.SnapshotTurnResponse:
     pause = request.pause_ms / 1000 if request.is_finished else None
@@ -289,210 +340,37 @@ async def _snapshot_turn(
     return pb.SnapshotTurnResponse(is_granted=is_granted)
 
 
-async def _state_digest(
+@_rpc("StateDigest", "proposal_timeout", _MEMBER, is_mutation=False)
+async def STATE_DIGEST(
     node: NodeApi, request: pb.StateDigestRequest, timeout: float
 ) -> pb.StateDigestResponse:
     return pb.StateDigestResponse(digest=await node.state_digest(request.index, timeout=timeout))
 
 
-async def _inspect(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.DebugNodeResponse:
+@_rpc("DebugNode", "request_timeout", _READ, is_mutation=False)
+async def DEBUG_NODE(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.DebugNodeResponse:
     report = await node.inspect(timeout=timeout)
     return pb.DebugNodeResponse(json=json.dumps(report.as_dict()))
 
 
-async def _read_state(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.ReadStateResponse:
+@_rpc("ReadState", "request_timeout", _ADMIN, is_mutation=False)
+async def READ_STATE(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.ReadStateResponse:
     return pb.ReadStateResponse(state=await node.read_state(timeout=timeout))
 
 
-async def _read_stacks(
-    _node: NodeApi, _request: pb.Empty, _timeout: float
-) -> pb.ReadStacksResponse:
+@_rpc("ReadStacks", "request_timeout", _ADMIN, is_mutation=False)
+async def READ_STACKS(_node: NodeApi, _request: pb.Empty, _timeout: float) -> pb.ReadStacksResponse:
     return pb.ReadStacksResponse(text=format_stacks())
 
 
-async def _send_message(node: NodeApi, request: pb.SendMessageRequest, timeout: float) -> pb.Empty:
+@_rpc("SendMessage", "request_timeout", _MEMBER, has_payload=True)
+async def SEND_MESSAGE(node: NodeApi, request: pb.SendMessageRequest, timeout: float) -> pb.Empty:
     # eraftpb.Message and RawMessage have the same encoding, and the codec reads RawMessage only.
     raw = codec.parse(pb.RawMessage, request.message.SerializeToString())
     message = codec.message_from_wire(raw)
     validate_unary_message(message, to_id=message.to)
     await node.send_message(message, timeout=timeout)
     return pb.Empty()
-
-
-_MEMBER: Final = (CallerRole.MEMBER,)
-_ADMIN: Final = (*_MEMBER, CallerRole.ADMINISTRATOR)
-#: A non-member can only add itself; see `authorization.check_request`.
-_JOIN: Final = (*_ADMIN, CallerRole.NON_MEMBER)
-_WRITE: Final = (*_ADMIN, CallerRole.CLIENT)
-_READ: Final = (*_WRITE, CallerRole.READ_ONLY)
-_ALL: Final = tuple(CallerRole)
-
-PROPOSE = Rpc(
-    "Propose",
-    _propose,
-    "proposal_timeout",
-    _WRITE,
-    has_payload=True,
-    for_leader=True,
-)
-READ_INDEX = Rpc(
-    "ReadIndex",
-    _read_index,
-    "proposal_timeout",
-    _READ,
-    is_mutation=False,
-    for_leader=True,
-)
-QUERY = Rpc(
-    "Query",
-    _query,
-    "proposal_timeout",
-    _READ,
-    is_mutation=False,
-    has_payload=True,
-    for_leader=True,
-)
-READ_STREAM = Rpc(
-    "ReadStream",
-    _read_stream,
-    "request_timeout",
-    _READ,
-    is_mutation=False,
-)
-INITIALIZE = Rpc(
-    "Initialize",
-    _initialize,
-    "conf_change_request_timeout",
-    _ADMIN,
-)
-REQUEST_ID = Rpc(
-    "RequestId",
-    _request_id,
-    "proposal_timeout",
-    _JOIN,
-    for_leader=True,
-)
-CHANGE_CONFIG = Rpc(
-    "ChangeConfig",
-    _change_config,
-    "conf_change_request_timeout",
-    _JOIN,
-    for_leader=True,
-)
-LEAVE_JOINT = Rpc(
-    "LeaveJoint",
-    _leave_joint,
-    "conf_change_request_timeout",
-    _ADMIN,
-    for_leader=True,
-)
-RAISE_FEATURE_LEVEL = Rpc(
-    "RaiseFeatureLevel",
-    _raise_feature_level,
-    "conf_change_request_timeout",
-    _ADMIN,
-    for_leader=True,
-)
-BLOCK_MACHINES = Rpc(
-    "BlockMachines",
-    _block_machines,
-    "conf_change_request_timeout",
-    _ADMIN,
-    for_leader=True,
-)
-WAIT_UNTIL_CAUGHT_UP = Rpc(
-    "WaitUntilCaughtUp",
-    _wait_for_member,
-    "conf_change_request_timeout",
-    _ADMIN,  # the leader checks each waiting call after each write
-    is_mutation=False,
-    for_leader=True,
-)
-GET_PEERS = Rpc(
-    "GetPeers",
-    _get_peers,
-    "request_timeout",
-    _ALL,
-    is_mutation=False,
-    # A client compares the cluster itself, because a recovered cluster has another unique id.
-    any_cluster=True,
-)
-DISCOVER = Rpc(
-    "Discover",
-    _discover,
-    "request_timeout",
-    _JOIN,
-    is_mutation=False,
-    any_cluster=True,
-)
-SET_PEERS = Rpc(
-    "SetPeers",
-    _set_peers,
-    "conf_change_request_timeout",
-    _ADMIN,
-    for_leader=True,
-)
-TRANSFER_LEADER = Rpc(
-    "TransferLeader",
-    _transfer_leader,
-    "conf_change_request_timeout",
-    _ADMIN,
-    for_leader=True,
-)
-CREATE_SNAPSHOT = Rpc(
-    "CreateSnapshot",
-    _make_snapshot,
-    "snapshot_timeout",
-    _ADMIN,
-)
-BACKUP = Rpc(
-    "Backup",
-    _backup,
-    "proposal_timeout",
-    _ADMIN,
-    is_mutation=False,
-)
-SNAPSHOT_TURN = Rpc(
-    "SnapshotTurn",
-    _snapshot_turn,
-    "request_timeout",
-    _MEMBER,
-    is_mutation=False,
-)
-STATE_DIGEST = Rpc(
-    "StateDigest",
-    _state_digest,
-    "proposal_timeout",
-    _MEMBER,
-    is_mutation=False,
-)
-DEBUG_NODE = Rpc(
-    "DebugNode",
-    _inspect,
-    "request_timeout",
-    _READ,
-    is_mutation=False,
-)
-READ_STATE = Rpc(
-    "ReadState",
-    _read_state,
-    "request_timeout",
-    _ADMIN,
-    is_mutation=False,
-)
-READ_STACKS = Rpc("ReadStacks", _read_stacks, "request_timeout", _ADMIN, is_mutation=False)
-SEND_MESSAGE = Rpc(
-    "SendMessage",
-    _send_message,
-    "request_timeout",
-    _MEMBER,
-    has_payload=True,
-)
-
-#: Every unary RPC that is defined above, by its name.
-RPCS: Final[Mapping[str, Rpc[Any, Any]]] = MappingProxyType(
-    {value.name: value for value in list(globals().values()) if isinstance(value, Rpc)}
-)
 
 
 def _changed(membership: Membership) -> pb.ChangeConfigResponse:
