@@ -7,7 +7,12 @@ from dataclasses import dataclass
 
 _LAYER_1 = ("__init__.py", "version.py", "errors", "concurrency", "core", "raft", "testing")
 #: Each part depends on these paths. A fix in an upper layer repeats only the parts that name it.
-COMMON_PATHS = (*(f"raftify/{name}" for name in _LAYER_1), "protos", "pyproject.toml")
+COMMON_PATHS = (
+    *(f"raftify/{name}" for name in _LAYER_1),
+    "raftify/messagepack.py",
+    "protos",
+    "pyproject.toml",
+)
 
 #: Reasons of skipped tests that no installation removes. Any other skipped test fails its part.
 EXPECTED_SKIPS = (

@@ -23,8 +23,8 @@ MAX_ENTRIES = 12
 
 #: The entries of a folder, lowest first. Entries between two "<" must not import each other.
 ORDER = {
-    "": "errors version < concurrency core < raft < objects coordination < monitoring testing "
-    "< blocking cli < __init__",
+    "": "errors messagepack version < concurrency core < raft < objects coordination "
+    "< monitoring testing < blocking cli < __init__",
     "raft": "latency peers service state_machine < config wire < sessions < storage transport "
     "< client node < api",
     "raft/node": "shared < leader < apply < loop < membership snapshots status < start < service "

@@ -18,6 +18,7 @@ from raftify import errors
 from raftify.coordination.store import operations
 from raftify.coordination.store.operations import RevisionCompacted, Txn
 from raftify.coordination.store.state import Coordination
+from raftify.messagepack import measure
 
 #: The version of the requests, of their effects, and of snapshots; see decision 31.
 VERSION: Final = 1
@@ -38,17 +39,6 @@ ERRORS: Final = (
 #: The MessagePack values of a request, at all levels. One byte can become an object of 100 bytes.
 #: The largest valid transaction has about 5,500.
 MAX_VALUES: Final = 8192
-#: By the first byte of a value: the size of the length that precedes its bytes, or their number.
-_LENGTH_SIZES: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
-_FIXED_SIZES: Final = {
-    **{0xA0 + size: size for size in range(32)},
-    **dict(zip(range(0xCA, 0xD4), (4, 8, 1, 2, 4, 8, 1, 2, 4, 8), strict=True)),
-    0xDC: 2,
-    0xDD: 4,
-    0xDE: 2,
-    0xDF: 4,
-}
-_EXTENSIONS: Final = frozenset([*range(0xC7, 0xCA), *range(0xD4, 0xD9)])
 _skip: Final = msgpack.Decoder(Raw).decode
 _ERROR: Final = msgpack.Decoder(tuple[str, str, int])
 
@@ -63,19 +53,15 @@ def decode(decoder: msgpack.Decoder[Any], data: bytes) -> Any:
 
 
 def _has_few_values(data: bytes) -> bool:
-    """Return False if `data` has more than `MAX_VALUES`. It creates no object for them."""
+    """Return False if `data` has more than `MAX_VALUES`, or is incomplete. It decodes nothing."""
     if len(data) <= MAX_VALUES:
         return True
-    position = 0
-    for _ in range(MAX_VALUES):
-        if (first := data[position]) in _EXTENSIONS:  # no request has one
-            return False
-        position += 1 + _FIXED_SIZES.get(first, 0)
-        if size := _LENGTH_SIZES.get(first):
-            position += size + int.from_bytes(data[position : position + size])
-        if position >= len(data):
-            return True
-    return False
+    try:
+        found = measure(data, MAX_VALUES)
+    except ValueError:
+        return False
+    # The outermost array is a value, too, and each entry of a map has two.
+    return 1 + found.items + 2 * found.entries <= MAX_VALUES
 
 
 def _base_value(value: object) -> object:
