@@ -27,7 +27,7 @@ from raftify.raft.transport.connection.channel import PEER_PORT_CONNECTIONS, cre
 from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, server_credentials
 from raftify.raft.transport.connection.trust import revocations_of
 from raftify.raft.transport.incoming.admission import DecodeErrorInterceptor
-from raftify.raft.transport.incoming.budget import ClientBudget
+from raftify.raft.transport.incoming.budget.accounts import ClientBudget
 from raftify.raft.transport.incoming.server import RaftServicer
 from raftify.raft.transport.incoming.services import GrpcRouter
 from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
@@ -246,7 +246,7 @@ class _Listener:
             self._bind(server, addresses)
         except RuntimeError as error:
             raise _in_use(self._listen_address) from error
-        budget.ports.add(self.port)
+        budget.watcher.ports.add(self.port)
         before = asyncio.all_tasks()
         # `stop` must also stop a server whose start was cancelled.
         self._server = server

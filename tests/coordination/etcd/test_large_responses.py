@@ -37,7 +37,7 @@ from raftify.coordination.store.operations import (
 from raftify.coordination.store.quota import ResultSize
 from raftify.coordination.store.steps import finish, finished
 from raftify.errors import Overloaded
-from raftify.raft.transport.incoming import budget
+from raftify.raft.transport.incoming.budget import accounts, watcher
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.testing.simulation.cluster import virtual_time
 from tests.coordination.etcd.blocking_client import op_get
@@ -177,7 +177,7 @@ async def test_a_large_read_does_not_wait_for_all_those_of_another_caller() -> N
 
 @virtual_time
 async def test_callers_take_turns_with_the_largest_responses() -> None:
-    counted, order = budget.ClientBudget(Config(), logging.getLogger(__name__)), list[str]()
+    counted, order = accounts.ClientBudget(Config(), logging.getLogger(__name__)), list[str]()
 
     async def respond(name: str) -> None:
         call = counted.admit(VerifiedCaller(client_name=name), name)
@@ -239,12 +239,12 @@ async def test_a_client_that_does_not_read_loses_the_place_for_large_responses(
     server.stack.push_async_callback(connection.close)
     stream = connection.call("/etcdserverpb.KV/Range")
     await connection.send_message(stream, everything().SerializeToString())
-    while not counted.unread:  # noqa: ASYNC110
+    while not counted.watcher.unread:  # noqa: ASYNC110
         await asyncio.sleep(0.01)
     waiting = server.call("Range", everything())
     assert len((await server.call("Range", everything(limit=2))).kvs) == 2
     assert not waiting.done()
-    monkeypatch.setattr(budget, "_UNREAD_SECONDS", 2)
+    monkeypatch.setattr(watcher, "UNREAD_SECONDS", 2)
     await connection.closed()
     assert len((await waiting).kvs) == 9
 
@@ -271,7 +271,7 @@ async def test_puts_pass_during_a_read_of_50000_keys(server: Server, port: str) 
     counted = server.node.raft.services()._servicer._budget  # type: ignore[attr-defined]
     while not reading.done():
         await server.call("Put", pb.PutRequest(key=b"other"))
-        is_sending = bool(counted.unread)  # the gateway converts the response then
+        is_sending = bool(counted.watcher.unread)  # the gateway converts the response then
         puts += counted.large_response.locked() and is_sending == (port == "gateway")
     assert reading.result() == 50_000
     assert puts >= 3

@@ -30,7 +30,7 @@ from raftify.errors import AddressInUse
 from raftify.raft.config.secret import generate_secret
 from raftify.raft.transport.connection import channel
 from raftify.raft.transport.connection.authority import issue_from_secret
-from raftify.raft.transport.incoming import budget
+from raftify.raft.transport.incoming.budget import accounts, watcher
 from raftify.raft.transport.incoming.services import GrpcCall
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.testing.simulation.cluster import virtual_time
@@ -439,7 +439,7 @@ async def test_the_gateway_closes_a_connection_that_does_not_read(
     counted = server.node.raft.services()._servicer._budget  # type: ignore[attr-defined]
     request = {"create_request": {"range_end": "AA==", "start_revision": 1}}
     async with server.http.post("/v3/watch", json=request) as response:
-        monkeypatch.setattr(budget, "_UNREAD_SECONDS", 0)
+        monkeypatch.setattr(watcher, "UNREAD_SECONDS", 0)
         async with asyncio.timeout(10):
             while any(each.calls for each in counted._accounts.values()):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
@@ -486,7 +486,7 @@ async def test_only_a_backlog_of_renewals_drops_repetitions(leases: int, respons
 
 @virtual_time
 async def test_the_streams_of_a_caller_run_512_renewals_at_a_time() -> None:
-    counted = budget.ClientBudget(Config(), logging.getLogger(__name__))
+    counted = accounts.ClientBudget(Config(), logging.getLogger(__name__))
     started, applied = list[int](), asyncio.Event()
 
     async def renew(_command: object, lease_id: int) -> LeaseInfo:

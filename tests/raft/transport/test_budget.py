@@ -22,7 +22,8 @@ import pytest
 from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
-from raftify.raft.transport.incoming import budget, propose_server, sockets
+from raftify.raft.transport.incoming import propose_server
+from raftify.raft.transport.incoming.budget import accounts, slices, sockets, watcher
 from raftify.raft.transport.incoming.services import GrpcMethod, GrpcRouter
 from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.transport.outgoing.remote_node import RpcClient
@@ -81,7 +82,7 @@ async def test_unread_responses_stop_only_their_caller_and_are_freed(
     assert await remote.query(b"", timeout=PATIENCE) == one.node.answer
     assert len(one.node.calls) <= 5
     assert not attacker.is_closed
-    monkeypatch.setattr(budget, "_UNREAD_SECONDS", 0)
+    monkeypatch.setattr(watcher, "UNREAD_SECONDS", 0)
     await until(lambda: attacker.is_closed and not held(one))
 
 
@@ -122,8 +123,8 @@ async def test_expensive_requests_of_one_caller_do_not_share_an_iteration_of_the
         now[0] += 0.02  # it blocks the event loop for two slices
         return b""
 
-    monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: now[0]))
-    monkeypatch.setattr(budget.ClientBudget, "must_wait", lambda *_: False)
+    monkeypatch.setattr(slices, "time", SimpleNamespace(perf_counter=lambda: now[0]))
+    monkeypatch.setattr(accounts.ClientBudget, "must_wait", lambda *_: False)
     monkeypatch.setattr(one.node, "query", query)
 
     async def send() -> None:
@@ -141,7 +142,7 @@ async def test_expensive_requests_of_one_caller_do_not_share_an_iteration_of_the
 async def test_only_32_cheap_requests_of_one_caller_start_in_an_iteration(
     one: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: 1.0))
+    monkeypatch.setattr(slices, "time", SimpleNamespace(perf_counter=lambda: 1.0))
     started = list[str]()
 
     async def request(name: str) -> None:
@@ -167,11 +168,12 @@ async def test_a_flood_is_a_new_call_of_one_caller_in_every_few_iterations(
     loop.time = lambda: loop.now
     loop.call_later = lambda delay, *call: due.append((loop.now + delay, partial(*call)))
     loop.call_soon = partial(loop.call_later, 0)
-    counted = budget.ClientBudget(Config(max_client_calls=10_000), logging.getLogger())
+    counted = accounts.ClientBudget(Config(max_client_calls=10_000), logging.getLogger())
     greedy, other = (counted.admit(VerifiedCaller(client_name=name), name) for name in "ab")
     counted.close()
     fake = SimpleNamespace(get_running_loop=lambda: loop, current_task=Mock())
-    monkeypatch.setattr(budget, "asyncio", fake)
+    monkeypatch.setattr(accounts, "asyncio", fake)
+    monkeypatch.setattr(slices, "asyncio", fake)
     found = list[float]()
     for iteration in range(2600 * gap):
         loop.now = iteration / gap / 1000
@@ -180,8 +182,8 @@ async def test_a_flood_is_a_new_call_of_one_caller_in_every_few_iterations(
             counted.admit(VerifiedCaller(client_name=name), name)
         if due and due[0][0] <= loop.now:
             due.pop()[1]()
-        assert not counted.queue.is_flooded_by(other.account)
-        if counted.queue.is_flooded_by(greedy.account) != len(found) % 2:
+        assert not counted.queue.is_flooded_by(other.account.slices)
+        if counted.queue.is_flooded_by(greedy.account.slices) != len(found) % 2:
             found.append(loop.now)
     assert found == pytest.approx(changes, abs=0.03)
 
@@ -191,9 +193,9 @@ async def test_a_flood_is_a_new_call_of_one_caller_in_every_few_iterations(
 async def test_running_calls_continue_slowly_in_a_flood(
     monkeypatch: pytest.MonkeyPatch, is_flooded: bool, seconds: float
 ) -> None:
-    monkeypatch.setattr(budget, "time", SimpleNamespace(perf_counter=lambda: 0.0))
-    monkeypatch.setattr(budget._CallQueue, "is_flooded_by", lambda *_: is_flooded)
-    counted, loop = budget.ClientBudget(Config(), logging.getLogger()), asyncio.get_running_loop()
+    monkeypatch.setattr(slices, "time", SimpleNamespace(perf_counter=lambda: 0.0))
+    monkeypatch.setattr(slices.CallQueue, "is_flooded_by", lambda *_: is_flooded)
+    counted, loop = accounts.ClientBudget(Config(), logging.getLogger()), asyncio.get_running_loop()
     call, start = counted.admit(VerifiedCaller(client_name="a"), "a"), loop.time()
     for _ in range(100):
         await call.yield_to_new_calls()
@@ -213,11 +215,11 @@ async def test_only_32_queries_of_a_caller_are_forwarded_at_a_time(
         await finish.wait()
         return data
 
-    monkeypatch.setattr(budget.ClientBudget, "must_wait", lambda *_: False)
+    monkeypatch.setattr(accounts.ClientBudget, "must_wait", lambda *_: False)
     monkeypatch.setattr(one.node, "query", query)
     queries = asyncio.gather(*(unary_query(remote) for _ in range(40)))
-    accounts = one.transport._budget._accounts
-    await until(lambda: len(started) >= 32 and any(a.calls == 40 for a in accounts.values()))
+    callers = one.transport._budget._accounts
+    await until(lambda: len(started) >= 32 and any(a.calls == 40 for a in callers.values()))
     await remote.get_peers(timeout=PATIENCE)
     assert len(started) == 32
     finish.set()
@@ -232,7 +234,7 @@ async def test_garbage_is_collected_after_growth_beside_large_messages(
     resident, freed = [50 * MIB], list[bool]()
     monkeypatch.setattr(sockets, "resident_bytes", lambda: resident[0])
     monkeypatch.setattr(sockets, "free_memory", lambda: freed.append(True))
-    counted = budget.ClientBudget(Config(), logging.getLogger())
+    counted = accounts.ClientBudget(Config(), logging.getLogger())
     call = counted.admit(VerifiedCaller(client_name="a"), "a")
     for _ in range(traffic):
         call.hold_response(MIB)
@@ -265,12 +267,12 @@ async def test_a_stream_that_waits_to_send_its_status_keeps_no_message() -> None
 
 @virtual_time
 async def test_streams_that_waited_build_only_the_responses_that_have_room() -> None:
-    counted = budget.ClientBudget(CONFIG, logging.getLogger())
+    counted = accounts.ClientBudget(CONFIG, logging.getLogger())
     first, *others = (counted.admit(VerifiedCaller(client_name="a"), "a") for _ in range(50))
     first.add(LIMIT // 4)
     first.account.estimate = 0
 
-    async def respond(call: budget.ClientCall) -> None:
+    async def respond(call: accounts.ClientCall) -> None:
         await call.wait_for_room()
         call.hold_response(MIB)
         await asyncio.sleep(1)
@@ -349,7 +351,7 @@ async def test_a_caller_with_incomplete_requests_is_disconnected(
     name: str,
 ) -> None:
     monkeypatch.setattr(one.node, "identify", lambda *_: VerifiedCaller(client_name=name))
-    monkeypatch.setattr(budget, "_GROWTH", -1)  # the process can have free memory from other tests
+    monkeypatch.setattr(watcher, "_GROWTH", -1)  # the process can have free memory from other tests
     slow = await RawConnection.open(one.address)
     await slow.send_message(slow.call("ProposeStream"), bytes(MIB), missing=1)
     for _ in range(12):  # more than the limit, but complete
@@ -371,7 +373,7 @@ async def test_unread_bytes_of_long_calls_count_as_incomplete_requests(
     one: Running, attacker: RawConnection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A node accepts so many of these calls that their windows would hold 750 MiB."""
-    monkeypatch.setattr(budget, "_GROWTH", -1)
+    monkeypatch.setattr(watcher, "_GROWTH", -1)
     assert one.transport.services is not None
     idle = GrpcMethod(lambda *_: asyncio.Future(), reads_stream=True, writes_stream=True)
     async with one.transport.services.serve({"/a/b": idle}):
@@ -382,7 +384,7 @@ async def test_unread_bytes_of_long_calls_count_as_incomplete_requests(
 
 @virtual_time
 async def test_without_room_a_long_call_can_hold_only_a_tiny_request() -> None:
-    counted = budget.ClientBudget(CONFIG, logging.getLogger())
+    counted = accounts.ClientBudget(CONFIG, logging.getLogger())
     short, long = (counted.admit(VerifiedCaller(), "a", kind) for kind in ("call", "long"))
     short.add(LIMIT // 2)
     assert await short.read_request(AsyncMock(return_value=bytes(2000)))
@@ -460,8 +462,8 @@ async def test_a_result_is_kept_if_its_proposal_was_larger(
 async def test_slow_queries_do_not_delay_the_proposals_of_their_caller(
     one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(budget, "_RELAYED_QUERIES", 1000)
-    monkeypatch.setattr(budget, "_RESERVATION_SECONDS", 2 * PATIENCE)
+    monkeypatch.setattr(accounts, "_RELAYED_QUERIES", 1000)
+    monkeypatch.setattr(accounts, "_RESERVATION_SECONDS", 2 * PATIENCE)
     one.node.block("query")
     queries = asyncio.gather(*(unary_query(remote) for _ in range(200)))
     await until(lambda: sum(len(each.waiting) for each in one.transport._budget._waiting) > 190)

@@ -8,7 +8,7 @@ import pytest
 
 from raftify import Config
 from raftify.coordination.store.quota import Limits
-from raftify.raft.transport.incoming import budget
+from raftify.raft.transport.incoming.budget import accounts
 from tests.robustness.attacks.memory import attack_service, documented_terms
 
 MIB = 1 << 20
@@ -22,7 +22,7 @@ def test_the_formula_has_the_default_settings() -> None:
     assert terms["Messages"] * MIB == 4 * config.max_client_bytes
     assert terms["Large response"] * MIB == 2 * config.max_response_bytes
     assert terms["Calls"] == round(4 * config.max_client_calls * 96 / 1024)
-    long_calls = budget._CAPACITY["long"] // 2 * config.max_client_calls
+    long_calls = accounts._CAPACITY["long"] // 2 * config.max_client_calls
     assert terms["Long calls"] == round(long_calls * 64 / 1024)
     assert sum(terms.values()) == total
 

@@ -29,7 +29,7 @@ from raftify.objects.leader.shapes import accept_request
 from raftify.objects.store.pages import PAGE_PREFIX, PageRequest
 from raftify.objects.watch.history import POSITION_QUERY, WatchRequest
 from raftify.raft.peers import Peer
-from raftify.raft.transport.incoming.budget import ClientBudget
+from raftify.raft.transport.incoming.budget.accounts import ClientBudget
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.raft.transport.protocol import rpcs
 from raftify.raft.transport.services import GrpcRouter, StatusError

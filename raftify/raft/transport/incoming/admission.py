@@ -15,7 +15,7 @@ import grpc
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.raft.transport.connection.channel import MESSAGES_METHOD
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
-from raftify.raft.transport.incoming.budget import ClientCall
+from raftify.raft.transport.incoming.budget.accounts import ClientCall
 from raftify.raft.transport.protocol.handshake import wants_forwarding
 from raftify.raft.transport.protocol.rpcs import QUERY, RPCS
 from raftify.raft.wire import codec

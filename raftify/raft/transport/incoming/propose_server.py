@@ -14,7 +14,7 @@ from raftify.raft.latency import Calls
 from raftify.raft.sessions import with_owner
 from raftify.raft.transport.connection.channel import max_payload_bytes
 from raftify.raft.transport.incoming.admission import decode_request
-from raftify.raft.transport.incoming.budget import SMALL_BYTES, ClientCall
+from raftify.raft.transport.incoming.budget.accounts import SMALL_BYTES, ClientCall
 from raftify.raft.transport.interface import LeaderApi, NodeApi, VerifiedCaller
 from raftify.raft.transport.protocol.authorization import caller_of, owner_for
 from raftify.raft.wire import raft_service_pb2 as pb

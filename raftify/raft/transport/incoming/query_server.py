@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.errors import Overloaded, QueryFailed, RaftifyError, TransportError
-from raftify.raft.transport.incoming.budget import SMALL_BYTES, ClientCall
+from raftify.raft.transport.incoming.budget.accounts import SMALL_BYTES, ClientCall
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.interface import LeaderApi, NodeApi
 from raftify.raft.transport.protocol.rpcs import with_margin

@@ -21,7 +21,7 @@ from raftify.raft.transport.connection.channel import max_reassembled_bytes
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.connection.trust import identify
 from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
-from raftify.raft.transport.incoming.budget import CallKind, ClientBudget, ClientCall
+from raftify.raft.transport.incoming.budget.accounts import CallKind, ClientBudget, ClientCall
 from raftify.raft.transport.incoming.health_service import health_methods
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.incoming.query_server import QuerySession
@@ -81,7 +81,7 @@ class RaftServicer(RaftServiceServicer):
         self._is_peer_port = is_peer_port
         self._service = service
         self._budget = budget
-        self.ports = budget.ports
+        self.ports = budget.watcher.ports
         self._config = config = budget.config
         self._logger = logger
         self._on_contact = on_contact

@@ -17,7 +17,7 @@ from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.admission import drop_references, read_single
-from raftify.raft.transport.incoming.budget import CallKind, ClientCall
+from raftify.raft.transport.incoming.budget.accounts import CallKind, ClientCall
 
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0

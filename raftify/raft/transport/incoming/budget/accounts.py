@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
-import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
@@ -18,8 +16,13 @@ from typing import Final, Literal, TypeVar
 
 from raftify.errors import OutcomeUnknown, Overloaded, RaftifyError
 from raftify.raft.config import Config
-from raftify.raft.transport.connection.channel import STREAM_WINDOW_BYTES, calls_per_connection
-from raftify.raft.transport.incoming import sockets
+from raftify.raft.transport.connection.channel import calls_per_connection
+from raftify.raft.transport.incoming.budget.slices import CallQueue, TimeSlices
+from raftify.raft.transport.incoming.budget.watcher import (
+    UNREAD_SECONDS,
+    ClientConnection,
+    MemoryWatcher,
+)
 from raftify.raft.transport.interface import VerifiedCaller
 
 T = TypeVar("T")
@@ -42,81 +45,14 @@ _LONG_SHARE: Final = 0.8
 SMALL_BYTES: Final = 16 << 10
 #: The same for the request of a long call, because there are many more of them.
 _SMALL_LONG_BYTES: Final = 1 << 10
-#: Seconds in which a client must read a larger response.
-_UNREAD_SECONDS: Final = 60.0
 #: Seconds after which a reservation ends, so that slow calls do not delay the others for long.
 _RESERVATION_SECONDS: Final = 1.0
 #: Seconds between two checks of the reservations and of the process's memory.
 _INTERVAL: Final = 0.1
-#: The sockets are examined when the process has grown by this part of the budget.
-_GROWTH: Final = 1 / 8
-#: The largest part of the time that `_collect_garbage` uses.
-_COLLECTION_SHARE: Final = 0.05
-#: Seconds of one iteration of the event loop in which the requests of a caller can start.
-_SLICE_SECONDS: Final = 0.01
-#: Their number in one iteration. Each can cause work in the next ones, which no slice measures.
-_SLICE_REQUESTS: Final = 32
-#: Seconds of the longest pause after a slice. The program can have caused a longer iteration.
-_MAX_PAUSE: Final = 0.25
-#: Seconds of one step of a pause. Each step takes at least one iteration.
-_PAUSE_STEP: Final = 0.001
-#: Seconds between two slices of a caller while its new calls fill the queue of gRPC.
-_FLOOD_PAUSE: Final = 0.05
-#: The queue is empty after these iterations without a new call, or in a flood after these steps.
-_QUIET_ITERATIONS: Final = 16
-_QUIET_STEPS: Final = 5
-#: Seconds without an empty queue after which a flood begins, and its longest duration.
-_FLOOD_DELAY: Final = 0.1
-_FLOOD_SECONDS: Final = 1.0
 #: See `GrpcCall.writes`.
 _STREAM_WRITES: Final = 512
 #: Concurrent queries of one caller that can be forwarded. The leader builds all their results.
 _RELAYED_QUERIES: Final = 32
-#: Estimated bytes of HTTP/2 and TLS for a call, for a message, and for the pings of a second.
-_CALL_FRAMES: Final = 512
-_MESSAGE_FRAMES: Final = 128
-_PING_FRAMES: Final = 128
-
-
-class _CallQueue:
-    """Finds out whether many new calls wait inside gRPC, which does not report their number.
-
-    The calls of all callers wait in one queue, and gRPC needs several iterations of the event loop
-    to take one. So only short iterations empty it.
-    """
-
-    def __init__(self) -> None:
-        self._is_flooded = False
-        self._taken = self._quiet = 0
-        #: The new calls of each caller during an observation, which costs iterations.
-        self._calls: Counter[_Account] = Counter()
-        self._next_flood = 0.0
-
-    def is_flooded_by(self, account: _Account) -> bool:
-        return self._is_flooded and 4 * self._calls[account] >= self._calls.total()
-
-    def on_call(self, account: _Account) -> None:
-        self._taken, self._quiet = self._taken + 1, 0
-        if self._calls:
-            self._calls[account] += 1
-        elif self._taken % _QUIET_ITERATIONS == 0:
-            self._calls[account] = 1
-            self._observe(max(asyncio.get_running_loop().time() + _FLOOD_DELAY, self._next_flood))
-
-    def _observe(self, start: float) -> None:
-        """Steps cannot tell a steady rate from a queue. So an equal time follows each flood."""
-        loop = asyncio.get_running_loop()
-        now, self._quiet = loop.time(), self._quiet + 1
-        self._is_flooded = start <= now
-        if not self._is_flooded and self._quiet <= _QUIET_ITERATIONS:
-            loop.call_soon(self._observe, start)
-        elif self._quiet <= _QUIET_STEPS and now < start + _FLOOD_SECONDS:
-            loop.call_later(_PAUSE_STEP, self._observe, start)
-        else:
-            if self._is_flooded:
-                self._next_flood = now + min(now - start, _FLOOD_SECONDS)
-            self._is_flooded = False
-            self._calls.clear()
 
 
 @dataclass(slots=True, eq=False)
@@ -126,6 +62,7 @@ class _Account:
     name: str
     is_member: bool
     estimate: int
+    slices: TimeSlices
     calls: int = 0
     held: int = 0
     reserved: int = 0
@@ -139,41 +76,6 @@ class _Account:
     large_response: asyncio.Lock = field(default_factory=asyncio.Lock)
     writes: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_STREAM_WRITES))
     relayed: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_RELAYED_QUERIES))
-    #: The end of its current time slice, or 0.
-    slice_end: float = 0.0
-    slice_requests: int = 0
-    #: The requests that wait for the next slice.
-    delayed: int = 0
-    next_slice: asyncio.Event = field(default_factory=asyncio.Event)
-
-    def end_slice(self, queue: _CallQueue) -> None:
-        """If the slice was too short for the caller, pause for as long as the iteration took."""
-        seconds = time.perf_counter() - self.slice_end + _SLICE_SECONDS
-        steps = int(seconds / _PAUSE_STEP) if self.delayed else 0
-        self._pause(steps, asyncio.get_running_loop().time(), queue)
-
-    def _pause(self, steps: int, start: float, queue: _CallQueue) -> None:
-        loop = asyncio.get_running_loop()
-        limit = _MAX_PAUSE if steps > 0 else _FLOOD_PAUSE if queue.is_flooded_by(self) else 0
-        if loop.time() < start + limit:
-            loop.call_later(_PAUSE_STEP, self._pause, steps - 1, start, queue)
-        else:
-            self.slice_end = self.slice_requests = self.delayed = 0
-            self.next_slice.set()
-            self.next_slice.clear()
-
-
-@dataclass(slots=True, eq=False)
-class _Connection:
-    """`explained` is the part of the received bytes that is known to have left gRPC's buffers."""
-
-    account: _Account
-    checked_at: float
-    explained: int = 0
-    calls: int = 0
-    #: The part of `calls` that are streams and long calls.
-    long_calls: int = 0
-    reads: int = 0
 
 
 class ClientBudget:
@@ -187,31 +89,20 @@ class ClientBudget:
         self.config = config
         self.limit = max(config.max_client_bytes, 4 * config.max_grpc_message_bytes)
         self.held = 0
-        #: The ports at which callers connect. All other sockets belong to the embedding program.
-        self.ports: set[int] = set()
-        self.queue = _CallQueue()
-        self._logger = logger
+        self.watcher = MemoryWatcher(config, self.limit, logger)
+        self.queue = CallQueue()
         self._reserved = 0
         self._accounts: dict[Hashable, _Account] = {}
         self._calls: Counter[Hashable] = Counter()
-        self._connections: dict[str, _Connection] = {}
         #: The accounts with waiting calls, in the order in which they are served.
         self._waiting: dict[_Account, None] = {}
         #: The size and the end of each reservation.
         self._reservations: dict[ClientCall, tuple[int, float]] = {}
-        #: Since when the large response of each call is being sent.
-        self.unread: dict[ClientCall, float] = {}
         #: See `ClientCall.reserve_large_response`, and the call that has it.
         self.large_response = asyncio.Lock()
         self.large_call: ClientCall | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._next_cleanup = 0.0
-        #: The lowest memory of the process since the last examination, and the connections then.
-        self._resident = sockets.resident_bytes()
-        self._known_connections = 0
-        #: Since the last `_collect_garbage`: the bytes of large messages, and the lowest memory.
-        self.traffic, self._lowest = 0, self._resident
-        self._next_collection = 0.0
 
     def admit(self, caller: VerifiedCaller, peer: str, kind: CallKind = "call") -> ClientCall:
         """Count a call until the current task ends, which includes the sending of its response.
@@ -226,16 +117,15 @@ class ClientBudget:
         account = self._accounts.get(key := (caller, caller.node_id or name))
         if account is None:
             estimate = self.config.max_grpc_message_bytes
-            account = self._accounts[key] = _Account(name, bool(caller.node_id), estimate)
-        self.queue.on_call(account)
+            account = self._accounts[key] = _Account(
+                name, bool(caller.node_id), estimate, TimeSlices(self.queue)
+            )
+        self.queue.on_call(account.slices)
         loop, task, calls = asyncio.get_running_loop(), asyncio.current_task(), self._calls
         assert task is not None
         if self._timer is None:
             self._timer = loop.call_later(_INTERVAL, self._check)
-        if (connection := self._connections.get(peer)) is None:
-            connection = self._connections[peer] = _Connection(account, loop.time())
-        connection.account = account
-        connection.explained += _CALL_FRAMES
+        connection = self.watcher.on_call(peer, account)
         own, role = (account, kind), (caller.role, kind)
         if not account.is_member:
             self._check_capacity(kind, calls[own], calls[role], connection)
@@ -258,7 +148,7 @@ class ClientBudget:
         task.add_done_callback(end)
         return call
 
-    def _check_capacity(self, kind: CallKind, own: int, total: int, of: _Connection) -> None:
+    def _check_capacity(self, kind: CallKind, own: int, total: int, of: ClientConnection) -> None:
         if own >= _CAPACITY[kind] * self.config.max_client_calls - total:
             raise Overloaded(
                 f"this node already serves {total} client calls of this kind, {own} of them for "
@@ -274,6 +164,17 @@ class ClientBudget:
     def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
+
+    def _check(self) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        self._timer = loop.call_later(_INTERVAL, self._check) if self._accounts else None
+        for call in [call for call, (_, end) in self._reservations.items() if end <= now]:
+            self.release(call)
+        self.watcher.check(now)
+        if now >= self._next_cleanup:
+            self._next_cleanup = now + _RESERVATION_SECONDS
+            self._accounts = {key: a for key, a in self._accounts.items() if a.calls or a.held}
 
     # -- reservations -----------------------------------------------------------------------
 
@@ -348,95 +249,6 @@ class ClientBudget:
                     self.reserve(call, seconds)
                     granted.set_result(None)
 
-    # -- memory inside gRPC -----------------------------------------------------------------
-
-    def _check(self) -> None:
-        loop = asyncio.get_running_loop()
-        now = loop.time()
-        self._timer = loop.call_later(_INTERVAL, self._check) if self._accounts else None
-        for call in [call for call, (_, end) in self._reservations.items() if end <= now]:
-            self.release(call)
-        if late := [call for call, since in self.unread.items() if since + _UNREAD_SECONDS < now]:
-            for call in late:
-                del self.unread[call]
-            reason = f"did not read a response within {_UNREAD_SECONDS:g} s"
-            self._disconnect({call.peer for call in late}, late[0].account, reason)
-        resident = sockets.resident_bytes()
-        self._resident = min(self._resident, resident)
-        has_grown = resident > self._resident + self.limit * _GROWTH
-        if has_grown or len(self._connections) > 2 * self._known_connections + 64:
-            self._resident = resident
-            self._limit_incomplete(self._incomplete_bytes(now))
-        self._collect_garbage(resident, now)
-        if now >= self._next_cleanup:
-            self._next_cleanup = now + _RESERVATION_SECONDS
-            self._accounts = {key: a for key, a in self._accounts.items() if a.calls or a.held}
-
-    def _collect_garbage(self, resident: int, now: float) -> None:
-        """Free the messages of failed calls, if the process has grown beside large messages.
-
-        They stay in reference cycles, also inside gRPC. Python starts a collection after a number
-        of objects, not of bytes, so they could use gigabytes.
-        """
-        self._lowest = min(self._lowest, resident)
-        has_grown = resident - self._lowest > max(self.limit, self._lowest // 4)
-        if has_grown and self.traffic > self.limit and now >= self._next_collection:
-            start = time.perf_counter()
-            sockets.free_memory()
-            self._next_collection = now + (time.perf_counter() - start) / _COLLECTION_SHARE
-            self.traffic, self._lowest = 0, sockets.resident_bytes()
-
-    def _incomplete_bytes(self, now: float) -> Counter[str]:
-        """Estimate the bytes of each connection's incomplete requests. Forget closed ones."""
-        received: Counter[tuple[str, str]] = Counter()
-        for address, found in sockets.connected_sockets(self.ports):
-            received[address] += sockets.received_bytes(found)
-        sizes: Counter[str] = Counter()
-        for peer, connection in list(self._connections.items()):
-            address = sockets.address_of(peer)
-            if address not in received and not connection.calls:
-                del self._connections[peer]
-                continue
-            pings = int((now - connection.checked_at) * _PING_FRAMES)
-            not_reading = connection.calls - connection.reads
-            most = connection.reads * self.config.max_grpc_message_bytes
-            most += not_reading * STREAM_WINDOW_BYTES
-            # Long calls are so many that the unread bytes in their windows count, too.
-            short_calls = connection.calls - connection.long_calls
-            windows = min(not_reading, short_calls) * STREAM_WINDOW_BYTES
-            size = max(min(received[address] - connection.explained - pings, most), 0)
-            connection.explained, connection.checked_at = received[address] - size, now
-            if size > windows and not connection.account.is_member:
-                sizes[peer] = size - windows
-        self._known_connections = len(self._connections)
-        return sizes
-
-    def _limit_incomplete(self, sizes: Counter[str]) -> None:
-        """Close the largest connections of the largest callers, until the others fit.
-
-        The other connections of a caller stay, because all holders of a secret are one caller.
-        """
-        totals: Counter[_Account] = Counter()
-        largest_last: dict[_Account, list[str]] = {}
-        for peer, size in reversed(sizes.most_common()):
-            totals[account := self._connections[peer].account] += size
-            largest_last.setdefault(account, []).append(peer)
-        while (excess := totals.total() - self.limit) > 0:
-            [(account, size)] = totals.most_common(1)
-            peers = set[str]()
-            while totals[account] > max(size - excess, 0):
-                peers.add(peer := largest_last[account].pop())
-                totals[account] -= sizes[peer]
-            self._disconnect(peers, account, f"has sent {size >> 20} MiB of incomplete requests")
-
-    def _disconnect(self, peers: set[str], account: _Account, reason: str) -> None:
-        self._logger.warning("closing connections of client %s: it %s", account.name, reason)
-        addresses = set(map(sockets.address_of, peers))
-        for address, found in sockets.connected_sockets(self.ports):
-            if address in addresses:
-                with suppress(OSError):
-                    found.shutdown(socket.SHUT_RDWR)
-
 
 class ClientCall:
     """The bytes of one call or stream. `ClientBudget.admit` creates it."""
@@ -450,7 +262,7 @@ class ClientCall:
         self,
         budget: ClientBudget,
         account: _Account,
-        connection: _Connection,
+        connection: ClientConnection,
         peer: str,
         *,
         is_long: bool,
@@ -474,7 +286,7 @@ class ClientCall:
     def _accepts(self, size: int, small: int = SMALL_BYTES) -> bool:
         if size <= small or self.has_room or self._budget.is_reserved(self, size):
             return True
-        self._budget.traffic += size
+        self._budget.watcher.traffic += size
         return False
 
     def add(self, size: int) -> None:
@@ -484,7 +296,7 @@ class ClientCall:
         if size < 0:
             self._budget.wake()
         elif size > SMALL_BYTES:
-            self._budget.traffic += size
+            self._budget.watcher.traffic += size
 
     def keep(self, size: int) -> None:
         """Like `add`, but the end of the call releases the bytes."""
@@ -559,7 +371,7 @@ class ClientCall:
         budget, task = self._budget, asyncio.current_task()
         assert task is not None
         try:
-            async with asyncio.timeout(_UNREAD_SECONDS * 3 / 2):
+            async with asyncio.timeout(UNREAD_SECONDS * 3 / 2):
                 await self.account.large_response.acquire()
                 task.add_done_callback(lambda _: self.account.large_response.release())
                 await budget.large_response.acquire()
@@ -596,22 +408,12 @@ class ClientCall:
 
         Otherwise a hundred streams with expensive requests would block it for seconds.
         """
-        account = self.account
-        if account.is_member:
-            return
-        while 0 < account.slice_end < time.perf_counter() or (
-            account.slice_requests == _SLICE_REQUESTS
-        ):
-            account.delayed += 1
-            await account.next_slice.wait()
-        account.slice_requests += 1
-        if not account.slice_end:
-            account.slice_end = time.perf_counter() + _SLICE_SECONDS
-            asyncio.get_running_loop().call_soon(account.end_slice, self._budget.queue)
+        if not self.account.is_member:
+            await self.account.slices.wait()
 
     async def yield_to_new_calls(self) -> None:
         """Wait before further work of a running call, if its caller has many new calls waiting."""
-        if self._budget.queue.is_flooded_by(self.account):
+        if self._budget.queue.is_flooded_by(self.account.slices):
             await self.wait_for_slice()
 
     async def read(self, read: Callable[[], Awaitable[T]]) -> T:
@@ -624,7 +426,7 @@ class ClientCall:
         finally:
             connection.reads -= 1
         if isinstance(message, bytes):
-            connection.explained += len(message) + len(message) // 128 + _MESSAGE_FRAMES
+            connection.on_request(len(message))
         return message
 
     async def read_request(self, read: Callable[[], Awaitable[T]]) -> T:
@@ -643,9 +445,9 @@ class ClientCall:
     def hold_response(self, size: int, *, has_effect: bool = False) -> None:
         """Count a response until `sent`, or the end of the call. Raises `refusal`."""
         if self._budget.large_call is self:
-            self._budget.traffic += size
-            self._budget.unread[self] = asyncio.get_running_loop().time()
-            self._connection.explained += size // 1024
+            self._budget.watcher.traffic += size
+            self._budget.watcher.unread[self] = asyncio.get_running_loop().time()
+            self._connection.on_large_response(size)
             return
         if not self._accepts(size):
             self.account.estimate = max(self.account.estimate, size)
@@ -656,14 +458,14 @@ class ClientCall:
         """Like `hold_response`, but never refuse it."""
         account = self.account
         account.estimate = max(self._request + size, account.estimate * 3 // 4)
-        self._connection.explained += size // 1024 + _MESSAGE_FRAMES  # updates of the window
+        self._connection.on_response(size)
         if size > SMALL_BYTES and not account.is_member:
-            self._budget.unread[self] = asyncio.get_running_loop().time()
+            self._budget.watcher.unread[self] = asyncio.get_running_loop().time()
         self._response += size
         self.add(size)
 
     def sent(self) -> None:
-        self._budget.unread.pop(self, None)
+        self._budget.watcher.unread.pop(self, None)
         size, self._response = self._response, 0
         self.add(-size)
         self._budget.release(self)
