@@ -76,7 +76,9 @@ class FaultRun:
                 Cluster(lambda: nullcontext(backend)) as cluster,
                 asyncio.TaskGroup() as group,
             ):
+                # Request names and holders are in the log, so they must depend only on the seed.
                 cluster._connection.random = self.random
+                cluster._connection.process_name = lambda: node.name
                 for step in steps:
                     group.create_task(repeat(step, cluster))
 

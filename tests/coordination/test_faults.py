@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import subprocess
+import sys
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 
+from examples.support.children import TOP
 from raftify.coordination.primitives import leases
 from raftify.coordination.store import key_values as store
 from raftify.coordination.store.state import Coordination
@@ -14,7 +18,6 @@ from raftify.coordination.store.watches import WatchHub
 from tests.coordination.fault_run import RECOVERY_RULE, FaultRun, run_seed
 from tests.support.coordination import ServiceMembers, simulated_service
 
-# On a busy machine, the default timeout would be raised inside a simulated node, and stop it.
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
@@ -22,6 +25,14 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 def test_the_guarantees_hold(seed: int) -> None:
     unchecked = BUGS.keys() - run_seed(seed).observations.keys()
     assert unchecked == (set() if seed == 1 else {RECOVERY_RULE})
+
+
+def test_a_seed_repeats_its_digest_in_another_process() -> None:
+    """The other process has another process id, other string hashes and other memory addresses."""
+    program = "from tests.coordination.fault_run import run_seed; print(run_seed(2).digest)"
+    environment = {**os.environ, "PYTHONHASHSEED": "1"}
+    output = subprocess.check_output([sys.executable, "-c", program], cwd=TOP, env=environment)
+    assert output.decode().strip() == run_seed(2).digest
 
 
 def ending(changes: dict[str, str]) -> Callable[[Any], Any]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
+import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
@@ -53,8 +54,11 @@ class Connection:
         #: The `Renewal` of the leases with each TTL.
         self.renewals: dict[float, Any] = {}
         self._contact = Contact()
-        # A `Random` would give all forked processes the same delays.
+        #: The source of delays and request names. A `Random` would give all forked processes
+        #: the same values.
         self.random: Random = SystemRandom()
+        #: Returns the default name of a lock's holder. A fork changes the name.
+        self.process_name: Callable[[], str] = lambda: f"{socket.gethostname()}:{os.getpid()}"
 
     @asynccontextmanager
     async def open(self, backend: Backend) -> AsyncIterator[None]:
@@ -102,7 +106,7 @@ class Connection:
 
     async def acquire(self, what: str, command: Callable[..., R], *args: object) -> R:
         """Run `request_lock` or `take`. Withdraw the request if its result reaches no caller."""
-        caller, request = self.caller, os.urandom(REQUEST_BYTES)
+        caller, request = self.caller, self.random.randbytes(REQUEST_BYTES)
 
         async def withdraw() -> None:
             await asyncio.wait([task])

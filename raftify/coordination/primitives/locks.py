@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import socket
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from inspect import isawaitable
 from itertools import groupby
@@ -64,7 +62,7 @@ class Lock(LeaseManager[Lease]):
 
     async def _acquire(self) -> Lease:
         connection, limit = self._connection, WaitLimit(self._wait, f"{self._what} was not free")
-        holder = self._holder or f"{socket.gethostname()}:{os.getpid()}"
+        holder = self._holder or connection.process_name()
         arguments = self._name, self._ttl, self._count, holder.encode()
         backoff = Backoff(connection.random)
         while True:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import heapq
+import itertools
 import sys
 from asyncio import events
 from collections import deque
@@ -67,6 +68,7 @@ class SimulatedLoop(asyncio.BaseEventLoop):
         self._closed = False
         self._failure: BaseException | None = None
         self._tasks_created = 0
+        self._task_numbers = itertools.count()
         #: Keeps the tasks of dead processes alive until `close`.
         self._killed_tasks: list[SimulatedTask] = []
         self.unhandled_errors: list[str] = []
@@ -214,7 +216,8 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             # asyncio's own numbers depend on the tasks of earlier event loops.
             self._tasks_created += 1
             name = f"task-{self._tasks_created}"
-        task = SimulatedTask(coro, loop=self, name=str(name), context=context, **options)
+        number = next(self._task_numbers)
+        task = SimulatedTask(coro, number, loop=self, name=str(name), context=context, **options)
         task.process = CURRENT.get() if context is None else context.get(CURRENT)
         task.is_external_call = IN_CALL.get()
         return task
@@ -445,10 +448,21 @@ class SimulatedTimer(asyncio.TimerHandle):
 
 
 class SimulatedTask(asyncio.Task[Any]):
-    """A task of `process`. `is_external_call` is True if a call from the test created it."""
+    """A task of `process`. `is_external_call` is True if a call from the test created it.
+
+    Its hash is its `number` in the loop, not its memory address. So a set of tasks has the same
+    order in each run. For example, a `TaskGroup` cancels its tasks in the order of a set.
+    """
 
     process: Process | None = None
     is_external_call: bool = False
+
+    def __init__(self, coro: Any, number: int, **options: Any) -> None:
+        self._number = number
+        super().__init__(coro, **options)
+
+    def __hash__(self) -> int:
+        return self._number
 
 
 class SimulatedFuture(asyncio.Future[Any]):

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
 
 
@@ -206,3 +207,26 @@ def test_to_thread_runs_on_the_event_loop() -> None:
 
     run(main)
     assert seen == [5]
+
+
+def test_a_task_group_cancels_its_tasks_in_the_same_order_in_each_run() -> None:
+    orders: list[list[int]] = []
+    #: Keeps the tasks of all runs alive, so that each run has other memory addresses.
+    tasks: list[asyncio.Task[None]] = []
+
+    async def wait(number: int) -> None:
+        try:
+            await asyncio.sleep(10)
+        finally:
+            orders[-1].append(number)
+
+    @virtual_time
+    async def run() -> None:
+        orders.append([])
+        with pytest.raises(TimeoutError):
+            async with asyncio.timeout(1), asyncio.TaskGroup() as group:
+                tasks.extend(group.create_task(wait(number)) for number in range(30))
+
+    run()
+    run()
+    assert orders[0] == orders[1]
