@@ -35,11 +35,21 @@ _BATCH: Final = MAX_VALUES // 2
 
 
 def _suspended_seconds() -> float:
+    """Return for how long the machine has been suspended since its start.
+
+    This is the difference between a clock that includes a suspend and one that does not.
+    """
     if sys.platform == "win32":
         return 0.0  # the clock of the event loop includes a suspend
     # On macOS, CLOCK_MONOTONIC includes a suspend, and `time.monotonic` does not.
     clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-    return time.clock_gettime(clock) - monotonic()
+    while True:
+        before = monotonic()
+        with_suspend = time.clock_gettime(clock)
+        after = monotonic()
+        # A busy machine can pause this thread between the clocks. That pause is not a suspend.
+        if after - before < _MIN_SUSPEND / 2:
+            return with_suspend - after
 
 
 class LeaseValidity:

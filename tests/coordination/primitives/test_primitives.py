@@ -7,6 +7,8 @@ import inspect
 import math
 import os
 import socket
+import sys
+import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, nullcontext, suppress
@@ -36,6 +38,7 @@ from raftify.coordination.store.operations import ALL, DeleteRange, Put, Txn, Tx
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import LocalWatch
 from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, Overloaded
+from raftify.testing.simulation.cluster import virtual_time
 from tests.support.coordination import ServiceMembers, simulated_service
 from tests.support.pages import DOCS, snippets
 
@@ -141,6 +144,24 @@ async def test_a_cancellation_at_any_time_leaves_nothing(cluster: Cluster, probe
         await asyncio.wait_for(use(queue.take()), 1e-5)
     await asyncio.sleep(0.1)
     assert (await use(queue.take(wait=0))).attempt == 1
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows needs no second clock")
+@virtual_time
+async def test_a_pause_between_the_two_clocks_is_not_a_suspend(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now, pauses = 0.0, [5.0]
+
+    def read_before_a_pause(_clock: int) -> float:
+        nonlocal now
+        value = now
+        now += pauses.pop() if pauses else 0
+        return value
+
+    monkeypatch.setattr(leases, "monotonic", lambda: now)
+    monkeypatch.setattr(time, "clock_gettime", read_before_a_pause)
+    assert leases.LeaseValidity(10).remaining() == pytest.approx(9.9)
 
 
 @pytest.mark.parametrize("cause", ["deleted", "deleted at the end", "suspend", "partition"])
