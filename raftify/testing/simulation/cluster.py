@@ -119,6 +119,9 @@ def simulate(
         error.add_note(f"seed {seed!r}, at {loop.now:.6f} s of virtual time")
         if cluster is not None and isinstance(error, TimeoutError | Deadlock):
             error.add_note(cluster.describe())
+            # A scenario often waits without end because a task has failed.
+            for unhandled in loop.unhandled_errors:
+                error.add_note(f"unhandled error {unhandled}")
         raise
     finally:
         if cluster is not None:

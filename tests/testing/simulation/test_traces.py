@@ -165,3 +165,13 @@ def test_a_hanging_scenario_reports_the_state_of_the_nodes() -> None:
     with pytest.raises(TimeoutError, match="did not finish within 30 s of virtual time") as caught:
         simulate(hangs, machine=Tally, timeout=30)
     assert caught.value.__notes__[-1].startswith("n1 (node 1) is leader at term 2")
+
+
+def test_a_hanging_scenario_reports_the_errors_that_no_code_has_handled() -> None:
+    async def hangs(_: SimulatedCluster[Tally]) -> None:
+        asyncio.get_running_loop().call_soon(lambda: 1 / 0)
+        await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError) as caught:
+        simulate(hangs, machine=Tally, timeout=30)
+    assert "ZeroDivisionError" in caught.value.__notes__[-1]
