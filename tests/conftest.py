@@ -14,7 +14,11 @@ from hypothesis import HealthCheck, settings
 
 import raftify  # noqa: F401 - compiled once, before xdist starts its workers
 
-pytest_plugins = ["tests.support.forked_python", "tests.support.real_marker"]
+pytest_plugins = [
+    "tests.support.forked_python",
+    "tests.support.plugins.real_marker",
+    "tests.support.plugins.time_limit",
+]
 
 # These tests need external programs. They run only if the command line names the folder.
 collect_ignore = ["external"]

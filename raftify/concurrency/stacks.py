@@ -30,7 +30,10 @@ def format_stacks() -> str:
     for ident, frame in sys._current_frames().items():
         frames = [*islice(walk_stack(frame), _MAX_FRAMES)]
         parts.append(f"thread {names.get(ident, ident)}:\n{_format(reversed(frames))}")
-    tasks = islice(asyncio.all_tasks(), _MAX_TASKS)
+    try:
+        tasks = [*islice(asyncio.all_tasks(), _MAX_TASKS)]
+    except RuntimeError:  # this thread runs no event loop
+        tasks = []
     counts = Counter(
         _format(islice(walk_coroutine(task.get_coro()), _MAX_FRAMES)) for task in tasks
     )

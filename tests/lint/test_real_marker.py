@@ -24,7 +24,13 @@ def test_marked(): subprocess.run(["true"])
 @pytest.mark.real
 def test_the_failure_names_the_missing_marker(tmp_path: Path) -> None:
     (file := tmp_path / "test_markers.py").write_text(TESTS)
-    options = ["-v", "--disable-plugin-autoload", "-p", "tests.support.real_marker", str(file)]
+    options = [
+        "-v",
+        "--disable-plugin-autoload",
+        "-p",
+        "tests.support.plugins.real_marker",
+        str(file),
+    ]
     command = [sys.executable, "-m", "pytest", *options]
     output = subprocess.run(command, cwd=TOP, capture_output=True, text=True, check=False).stdout
     for result in ("process FAILED", "socket FAILED", "nothing PASSED", "marked PASSED"):
