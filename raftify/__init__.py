@@ -78,6 +78,7 @@ from raftify.raft.state_machine import (
 )
 from raftify.raft.storage import LmdbStorage, MemStorage, StableStorage
 from raftify.raft.transport.interface import Health
+from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.raft.wire.report import (
     LatencyHistogram,
     Metrics,
@@ -203,6 +204,8 @@ __all__ = [
     "PeerMetrics",
     "Peers",
     "PersistentStateMachine",
+    "Problem",
+    "ProblemKind",
     "QueryFailed",
     "Queue",
     "Raft",

@@ -3,159 +3,124 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
-from itertools import combinations
+from dataclasses import replace
 from typing import Final
 
 from raftify.errors.text import format_seconds
+from raftify.monitoring.links import CHECK_LINK, Links
 from raftify.raft.peers import Membership, label_of
-from raftify.raft.wire.report import NodeReport, ReportedEvent
+from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.raft.wire.report import NodeReport
 
-CHECK_LINK: Final = "check the network, firewall, MTU and certificates between these machines"
-#: Election timeouts for which a message shows that its sender runs. Each has one probe.
-RECENT_TIMEOUTS: Final = 2.5
-#: Election timeouts without a probe after which a link counts as cut.
-CUT_TIMEOUTS: Final = 5
 #: The degradations of a member. Each can cause the following ones.
-_KINDS: Final = ("event loop", "disk", "state machine", "network")
+_KINDS: Final = (
+    ProblemKind.EVENT_LOOP,
+    ProblemKind.DISK,
+    ProblemKind.STATE_MACHINE,
+    ProblemKind.NETWORK,
+)
 #: These also delay the messages of a leader, and the responses to this machine.
-_DELAYS_MESSAGES: Final = ("event loop", "network")
-_LAGGING: Final = ("behind", "no contact")
+_DELAYS_MESSAGES: Final = (ProblemKind.EVENT_LOOP, ProblemKind.NETWORK)
+_LAGGING: Final = (ProblemKind.BEHIND, ProblemKind.NO_CONTACT)
+_ABSENT: Final = (ProblemKind.NO_ANSWER, ProblemKind.NO_LEADER, ProblemKind.NOT_RUNNING)
 #: Seconds above which even the best member or link is slow.
 _SLOW: Final = 0.25
 
-
-@dataclass(slots=True)
-class ClusterProblem:
-    """A problem that has lasted for `seconds`; None: it began before the observation.
-
-    A cluster that has only warnings is healthy.
-    """
-
-    kind: str
-    node_id: int | None
-    text: str
-    seconds: float | None = None
-    is_warning: bool = False
+#: Degradations of single members, by member and kind.
+_Views = Mapping[tuple[int | None, ProblemKind], Problem]
 
 
 def with_causes(
-    problems: Iterable[ClusterProblem],
+    problems: Iterable[Problem],
     reports: Mapping[int, NodeReport],
+    links: Links,
     known: Membership,
     leader_id: int,
-) -> list[ClusterProblem]:
+) -> list[Problem]:
     """Add the degradations that `reports` name, and remove the problems that these explain."""
     problems = list(problems)
     views = _merged_views(reports, known)
     causes = _causes_of_members(views, problems)
     serious = {i: cause.kind for i, cause in causes.items() if not cause.is_warning}
 
-    def is_explained(problem: ClusterProblem) -> bool:
-        i, kind = problem.node_id or 0, problem.kind
+    def is_explained(problem: Problem) -> bool:
+        i, kind = problem.node_id, problem.kind
         if kind in _LAGGING:
             return i in serious or serious.get(leader_id) in _DELAYS_MESSAGES
-        if kind in ("no answer", "unreachable"):
+        if kind in (ProblemKind.NO_ANSWER, ProblemKind.UNREACHABLE):
             return serious.get(i) in _DELAYS_MESSAGES
         # A disk can stop the state machine. A late event loop explains no call of ten seconds.
-        return (i, kind) in views and serious.get(i) in (kind, "disk")
+        return (i, kind) in views and serious.get(i) in (kind, ProblemKind.DISK)
 
     rest = [problem for problem in problems if not is_explained(problem)]
-    absent = {p.node_id for p in rest if p.kind in ("no answer", "no leader", "not running")}
-    named = absent | {i for i, kind in views if kind == "network"}
-    links = {ends: p for ends, p in _bad_links(reports, known).items() if named.isdisjoint(ends)}
+    named = {problem.node_id for problem in rest if problem.kind in _ABSENT}
+    named |= {i for i, kind in views if kind is ProblemKind.NETWORK}
+    of_links: dict[frozenset[int], Problem] = {}
     for ends, link in links.items():
-        for problem in [p for p in rest if p.kind in (*_LAGGING, "unreachable")]:
-            if not link.is_warning and leader_id in ends and problem.node_id in ends - {leader_id}:
-                link.node_id = problem.node_id
-                rest.remove(problem)
-    named |= serious.keys() | {p.node_id for p in rest if p.kind == "no contact"}
-    for ends, link in _cut_links(reports, known) if leader_id else ():
+        if link.degradation and named.isdisjoint(ends):
+            of_links[ends], rest = _bad_link(link.degradation, ends, leader_id, rest)
+    named |= serious.keys() | {p.node_id for p in rest if p.kind is ProblemKind.NO_CONTACT}
+    for ends, problem in _cut_links(links, known) if leader_id else ():
         if named.isdisjoint(ends):
-            links.setdefault(ends, link)
-    clocks = [problem for (_, kind), problem in views.items() if kind == "clock"]
-    found = [*causes.values(), *links.values(), *rest, *clocks, *_slow_cluster(reports)]
-    return sorted(found, key=lambda problem: (problem.is_warning, problem.kind != "no leader"))
+            of_links.setdefault(ends, problem)
+    clocks = [problem for problem in views.values() if problem.kind is ProblemKind.CLOCK]
+    found = [*causes.values(), *of_links.values(), *rest, *clocks, *_slow_cluster(reports)]
+    return sorted(found, key=lambda p: (p.is_warning, p.kind is not ProblemKind.NO_LEADER))
 
 
-def _problem_of(event: ReportedEvent, node_id: int | None) -> ClusterProblem:
-    kind = event.kind.removeprefix("warning: ")
-    return ClusterProblem(kind, node_id, event.text, event.seconds, event.is_warning)
-
-
-def _merged_views(
-    reports: Mapping[int, NodeReport], known: Membership
-) -> dict[tuple[int, str], ClusterProblem]:
+def _merged_views(reports: Mapping[int, NodeReport], known: Membership) -> _Views:
     """Return the degradations of single members, by member and kind."""
-    events = [e for report in reports.values() for e in report.degraded if e.number in known.peers]
-    events.sort(key=lambda e: (e.number, not e.is_warning, e.seconds))  # the last one remains
-    found = {(e.number, p.kind): p for e in events for p in [_problem_of(e, e.number)]}
-    return {key: problem for key, problem in found.items() if problem.kind != "link"}
+    found = [
+        problem
+        for report in reports.values()
+        for problem in report.degraded
+        if problem.node_id in known.peers and problem.kind is not ProblemKind.LINK
+    ]
+    found.sort(key=lambda p: (p.node_id, not p.is_warning, p.seconds or 0))  # the last one remains
+    return {(problem.node_id, problem.kind): problem for problem in found}
 
 
-def _causes_of_members(
-    views: Mapping[tuple[int, str], ClusterProblem], problems: list[ClusterProblem]
-) -> dict[int, ClusterProblem]:
-    causes: dict[int, ClusterProblem] = {}
+def _causes_of_members(views: _Views, problems: list[Problem]) -> dict[int | None, Problem]:
+    causes: dict[int | None, Problem] = {}
     for kind in _KINDS:
-        causes = {i: problem for (i, each), problem in views.items() if each == kind} | causes
+        causes = {i: problem for (i, each), problem in views.items() if each is kind} | causes
     for problem in problems:
         # Only the member knows why its state machine waits, for example for disk space.
-        cause = causes.get(problem.node_id or 0)
-        if cause and cause.kind == problem.kind == "state machine":
-            cause.text = problem.text
+        cause = causes.get(problem.node_id)
+        if cause and cause.kind is problem.kind is ProblemKind.STATE_MACHINE:
+            causes[problem.node_id] = replace(cause, text=problem.text)
     return causes
 
 
-def _bad_links(
-    reports: Mapping[int, NodeReport], known: Membership
-) -> dict[frozenset[int], ClusterProblem]:
-    """Use one view only. Several views can each have another link of the same member."""
-    views = ([e for e in r.degraded if e.kind.endswith("link")] for _, r in sorted(reports.items()))
-    return {
-        frozenset(i for i in known.peers if label_of(known, i) in e.text): _problem_of(e, None)
-        for e in max(views, key=len, default=[])
-    }
+def _bad_link(
+    degradation: Problem, ends: frozenset[int], leader_id: int, problems: list[Problem]
+) -> tuple[Problem, list[Problem]]:
+    """Return the problem of a degraded link, and the `problems` that the link does not explain.
+
+    Either end can be the cause, so the problem names no member by default. But a link of the
+    leader that loses messages explains why its other end lags. The problem then names that member.
+    """
+    if leader_id in ends and not degradation.is_warning:
+        symptoms = (*_LAGGING, ProblemKind.UNREACHABLE)
+        explained = [p for p in problems if p.kind in symptoms and p.node_id in ends - {leader_id}]
+        if explained:
+            link = replace(degradation, node_id=explained[0].node_id, other_id=leader_id)
+            return link, [problem for problem in problems if problem not in explained]
+    return replace(degradation, node_id=None, other_id=None), problems
 
 
-def _cut_links(
-    reports: Mapping[int, NodeReport], known: Membership
-) -> Iterator[tuple[frozenset[int], ClusterProblem]]:
-    for (i, one), (j, other) in combinations(sorted(reports.items()), 2):
-        if seconds := cut_seconds(one, other):
+def _cut_links(links: Links, known: Membership) -> Iterator[tuple[frozenset[int], Problem]]:
+    for ends, link in links.items():
+        if link.cut_seconds:
+            names = " and ".join(label_of(known, node_id) for node_id in sorted(ends))
             text = (
-                f"the link between {label_of(known, i)} and {label_of(known, j)} is cut"
-                f"{direction(one, other, known)}, which can prevent an election: {CHECK_LINK}"
+                f"the link between {names} is cut{link.describe_direction(known)}, which can "
+                f"prevent an election: {CHECK_LINK}"
             )
-            yield frozenset((i, j)), ClusterProblem("link", None, text, seconds, is_warning=True)
+            yield ends, Problem(ProblemKind.LINK, text, is_warning=True, seconds=link.cut_seconds)
 
 
-def _silence(sender: NodeReport, receiver: NodeReport) -> float:
-    """Return the election timeouts for which no probe has arrived, although both nodes ran."""
-    if not (
-        sender.node_id in receiver.membership.peers and receiver.node_id in sender.membership.peers
-    ):
-        return 0
-    age = receiver.last_probe_seconds.get(sender.node_id, float("inf"))
-    return min(age, sender.probing_seconds, receiver.probing_seconds) / sender.election_timeout
-
-
-def cut_seconds(one: NodeReport, other: NodeReport) -> float:
-    """Return for how long a link has been cut in any direction, or 0."""
-    silence = max(_silence(one, other), _silence(other, one))
-    return silence * one.election_timeout if silence > CUT_TIMEOUTS else 0
-
-
-def direction(one: NodeReport, other: NodeReport, known: Membership) -> str:
-    """Return a remark if a link is cut in only one direction, and otherwise ""."""
-    for a, b in ((one, other), (other, one)):
-        if _silence(a, b) > CUT_TIMEOUTS and _silence(b, a) < RECENT_TIMEOUTS:
-            ends = f"from {label_of(known, a.node_id)} to {label_of(known, b.node_id)}"
-            return f" in the direction {ends}"
-    return ""
-
-
-def _slow_cluster(reports: Mapping[int, NodeReport]) -> Iterator[ClusterProblem]:
+def _slow_cluster(reports: Mapping[int, NodeReport]) -> Iterator[Problem]:
     """Warn if all members are slow, because the comparison then finds no degradation."""
     members = [report.health for report in reports.values()]
     loops = [each.loop_seconds for each in members]
@@ -170,5 +135,5 @@ def _slow_cluster(reports: Mapping[int, NodeReport]) -> Iterator[ClusterProblem]
         if times and min(times) > _SLOW + (0 if times is loops else 5 * min(loops)):
             span = " to ".join(dict.fromkeys(map(format_seconds, (min(times), max(times)))))
             text = f"all members that answer are slow: {what} {span}. Check {step}"
-            yield ClusterProblem("slow cluster", None, text, is_warning=True)
+            yield Problem(ProblemKind.SLOW_CLUSTER, text, is_warning=True)
             return

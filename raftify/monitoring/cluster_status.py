@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import median_low
 from typing import Final
 
@@ -12,10 +12,11 @@ from raftify.core.membership.progress import ProgressState
 from raftify.core.types import Role
 from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.errors.text import format_days, short_line
-from raftify.monitoring import causes
-from raftify.monitoring.causes import CHECK_LINK, ClusterProblem
+from raftify.monitoring.causes import with_causes
+from raftify.monitoring.links import CHECK_LINK, CUT_TIMEOUTS, RECENT_TIMEOUTS, Links, find_links
 from raftify.raft.peers import Membership, Peer, label_of
-from raftify.raft.wire.report import DEGRADED, NodeReport, RunningState
+from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.raft.wire.report import NodeReport, RunningState, has_problem
 
 #: A member has caught up if it has applied all entries that were committed this many seconds ago.
 #: A limit in entries would be too high for an idle cluster, or too low for a busy one.
@@ -27,7 +28,7 @@ _MAX_EVENTS: Final = 50
 #: The values of `NodeReport.security`, the weakest first.
 _SECURITY: Final = ("insecure", "loopback", "secret", "tls")
 #: Each member reports these problems of the replicated data. The status has those of the leader.
-_DATA_PROBLEMS: Final = ("warning: data quota", "warning: dead letters")
+_DATA_PROBLEMS: Final = (ProblemKind.DATA_QUOTA, ProblemKind.DEAD_LETTERS)
 _NO_RESPONSE: Final = PeerUnreachable("no response yet")
 
 
@@ -90,7 +91,7 @@ class ClusterStatus:
     cluster_id: str
     has_leader: bool | None
     leader_id: int
-    problems: list[ClusterProblem]
+    problems: list[Problem]
     members: list[MemberStatus]
     jobs: JobsStatus | None = None
     security: str | None = None
@@ -118,7 +119,7 @@ class Observations:
     _failed: dict[str, float] = field(default_factory=dict)
     #: Times and commit indexes of the leader. The first is the one that members must have applied.
     _commits: deque[tuple[float, int]] = field(default_factory=deque)
-    _starts: dict[tuple[str, int | None], float | None] | None = None
+    _starts: dict[tuple[ProblemKind, str, int | None], float | None] | None = None
     _events: dict[tuple[str, int], tuple[float, str]] = field(default_factory=dict)
 
     @property
@@ -246,7 +247,7 @@ class Observations:
         for address, asked in self._asked.items():
             if (report := self._report_at(address)) is None:
                 continue
-            limit = causes.RECENT_TIMEOUTS * max(report.election_timeout, _MAX_LAG_SECONDS)
+            limit = RECENT_TIMEOUTS * max(report.election_timeout, _MAX_LAG_SECONDS)
             probe = report.last_probe_seconds.get(node_id) if probes else None
             for age in (report.last_contact_seconds.get(node_id), probe):
                 if age is not None and age < limit:
@@ -295,19 +296,10 @@ class Observations:
         for row in members:
             if (row.error or not leader) and (row.last_contact_seconds or 0) > max_contact:
                 row.last_contact_seconds = None
-        found = self._problems(members, now)
-        problems = causes.with_causes(found, reports, self._membership, self._leader_id())
-        earlier, self._starts = self._starts, {}
-        for problem in problems:
-            key = problem.kind, problem.node_id
-            start = None if earlier is None else earlier.get(key)
-            if start is None and problem.seconds is not None:
-                start = now - problem.seconds
-            elif earlier is not None and key not in earlier and problem.kind != "insecure":
-                start = now
-            self._starts[key] = start
-            problem.seconds = None if start is None else now - start
-            problem.text = short_line(problem.text)
+        links = find_links(reports)
+        found = self._problems(members, links, now)
+        problems = with_causes(found, reports, links, self._membership, self._leader_id())
+        problems = self._with_ages(problems, now)
         return ClusterStatus(
             healthy=all(problem.is_warning for problem in problems),
             cluster_id=short_line(self._newest.cluster_id) if self._newest else "",
@@ -318,6 +310,23 @@ class Observations:
             jobs=JobsStatus.of(leader),
             security=self._security(),
         )
+
+    def _with_ages(self, problems: list[Problem], now: float) -> list[Problem]:
+        """Return the problems with the time since their start, and with printable texts."""
+        earlier, self._starts = self._starts, {}
+        aged = []
+        for problem in problems:
+            key = problem.kind, problem.name, problem.node_id
+            start = None if earlier is None else earlier.get(key)
+            is_new = earlier is not None and key not in earlier
+            if start is None and problem.seconds is not None:
+                start = now - problem.seconds
+            elif is_new and problem.kind is not ProblemKind.INSECURE:
+                start = now
+            self._starts[key] = start
+            seconds = None if start is None else now - start
+            aged.append(replace(problem, seconds=seconds, text=short_line(problem.text)))
+        return aged
 
     def _security(self) -> str | None:
         found = {report.security for report in self.reports().values()}
@@ -362,7 +371,9 @@ class Observations:
         row.round_trip_seconds = min(round_trips, default=None)
         return row
 
-    def _problems(self, members: Sequence[MemberStatus], now: float) -> Iterator[ClusterProblem]:
+    def _problems(
+        self, members: Sequence[MemberStatus], links: Links, now: float
+    ) -> Iterator[Problem]:
         reports, leader = self.reports(), self.leader()
         seeds = {address: self._result_at(address) for address in self.seeds}
         if not reports:
@@ -376,14 +387,14 @@ class Observations:
                 yield self._absence(row.node_id, row.last_contact_seconds)
         for _, report in sorted(reports.items()):
             yield from _own_problems(report, self._label(report.node_id))
-        yield from self._link_problems(reports)
+        yield from self._link_problems(reports, links)
         if self._security() == "insecure":
             text = (
                 "the cluster is insecure: anyone who reaches a port can read, write and administer "
                 "it. Run `raftify-cli secret`, and restart all nodes and clients with the result "
                 "in RAFTIFY_SECRET and without `insecure`; see docs/operations/security.md"
             )
-            yield ClusterProblem("insecure", None, text, is_warning=True)
+            yield Problem(ProblemKind.INSECURE, text, is_warning=True)
         changes = [time for time, kind, _ in self.events() if kind == "membership"]
         changed = now - changes[-1] if changes else None
         peers = leader.membership.peers.values() if leader else ()
@@ -391,13 +402,13 @@ class Observations:
             advice = f"read its log, or run `raftify-cli member remove ADDR {node_id}`"
             text = f"{self._label(node_id)} is joining and is not a voter yet: "
             text += "wait" if node_id in reports else advice
-            yield ClusterProblem("joining", node_id, text, changed)
+            yield Problem(ProblemKind.JOINING, text, node_id=node_id, seconds=changed)
         if self._membership.conf_state.voters_outgoing:
             text = (
                 "a membership change is not finished: the configuration is joint. If this lasts, "
                 "run `raftify-cli member leave-joint`"
             )
-            yield ClusterProblem("joint", None, text, changed)
+            yield Problem(ProblemKind.JOINT, text, seconds=changed)
         if leader is not None:
             yield from self._replication_problems(leader)
         emptied = {row.address for row in members if row.error and self._is_emptied(row.node_id)}
@@ -406,16 +417,16 @@ class Observations:
                 continue
             if self._report_at(address) is None:
                 text = f"{address} belongs to another cluster: correct the address"
-                yield ClusterProblem("other cluster", None, text)
+                yield Problem(ProblemKind.OTHER_CLUSTER, text)
             elif not result.membership.peers and address not in emptied:
                 text = f"the node at {address} has not joined yet{_waiting(result)}"
-                yield ClusterProblem("joining", None, text)
+                yield Problem(ProblemKind.JOINING, text)
 
     def _is_emptied(self, node_id: int) -> bool:
         """For a member without a report: return True if a new node answers at its address."""
         return self._report_at(self._membership.address_of(node_id)) is not None
 
-    def _absence(self, node_id: int, seconds: float | None) -> ClusterProblem:
+    def _absence(self, node_id: int, seconds: float | None) -> Problem:
         """Return the problem of a member that has sent no report."""
         node, result = self._label(node_id), self._result_at(self._membership.address_of(node_id))
         if self._is_emptied(node_id):
@@ -429,11 +440,11 @@ class Observations:
                 f"{node} sends messages, but answers neither the leader nor this machine: check "
                 "its firewall and its MTU in the direction to it"
             )
-            return ClusterProblem("no contact", node_id, text)
+            return Problem(ProblemKind.NO_CONTACT, text, node_id=node_id)
         elif self._leader_id() and self._is_heard(node_id):
             what = "secret or certificate" if isinstance(result, CertificateRejected) else "network"
             text = f"the cluster works; this machine cannot reach {node}: check the {what} here"
-            return ClusterProblem("unreachable", node_id, text)
+            return Problem(ProblemKind.UNREACHABLE, text, node_id=node_id)
         elif isinstance(result, CertificateRejected):
             text = "and this machine have different secrets or certificates: compare them"
         elif self._leader_id() and not self.leader():
@@ -442,7 +453,7 @@ class Observations:
             seconds = None
         else:
             text = "does not answer: start it, or check for a frozen process or a network failure"
-        return ClusterProblem("no answer", node_id, f"{node} {text}", seconds)
+        return Problem(ProblemKind.NO_ANSWER, f"{node} {text}", node_id=node_id, seconds=seconds)
 
     def _only_sends(self, node_id: int) -> bool:
         """For a member whose messages arrive: return True if it answers no probe of the leader."""
@@ -451,15 +462,15 @@ class Observations:
             return False
         if node_id in leader.peers and leader.peers[node_id].recent_active:
             return False  # it has restarted, and answers heartbeats before probes
-        is_probed = leader.probing_seconds > causes.CUT_TIMEOUTS * leader.election_timeout
+        is_probed = leader.probing_seconds > CUT_TIMEOUTS * leader.election_timeout
         return is_probed and node_id in leader.last_probe_seconds
 
-    def _missing_leader(self, reports: dict[int, NodeReport]) -> ClusterProblem:
+    def _missing_leader(self, reports: dict[int, NodeReport]) -> Problem:
         latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
         i = latest.leader_id
         if i in self._membership.peers and i not in reports:
             absence = self._absence(i, latest.last_contact_seconds.get(i))
-            return ClusterProblem("no leader", i, f"the leader {absence.text}", absence.seconds)
+            return replace(absence, kind=ProblemKind.NO_LEADER, text=f"the leader {absence.text}")
         ages = (report.without_leader_seconds for report in reports.values())
         seconds = min((age for age in ages if age is not None), default=None)
         text = "there is no leader, so no write is possible"
@@ -469,19 +480,19 @@ class Observations:
                 "possible; if they run, ask from one of their machines"
             )
         for i, report in sorted(reports.items()):
-            if report.waiting_for and not report.waiting_for.startswith("a leader"):
+            if report.waiting_for and not report.is_waiting_for_leader:
                 text += f". {self._label(i)} waits for {report.waiting_for}"
                 break
-        return ClusterProblem("no leader", None, text, seconds)
+        return Problem(ProblemKind.NO_LEADER, text, seconds=seconds)
 
-    def _no_member(self) -> ClusterProblem:
+    def _no_member(self) -> Problem:
         results = [*map(self._result_at, self.seeds)]
         rejected = [result for result in results if isinstance(result, CertificateRejected)]
         if rejected and not any(isinstance(result, NodeReport) for result in results):
             text = f"the secret or the certificates do not match: {rejected[0]}"
-            return ClusterProblem("rejected", None, text)
+            return Problem(ProblemKind.REJECTED, text)
         reasons = "; ".join(map(self._why_no_member, self.seeds))
-        return ClusterProblem("no answer", None, f"no member answers this machine: {reasons}")
+        return Problem(ProblemKind.NO_ANSWER, f"no member answers this machine: {reasons}")
 
     def _why_no_member(self, address: str) -> str:
         result = self._result_at(address)
@@ -505,33 +516,39 @@ class Observations:
             ages = [now - time for time, kind, _ in self.events() if kind == "election"]
         return min(ages, default=0) + _ELECTION_SECONDS
 
-    def _link_problems(self, reports: dict[int, NodeReport]) -> Iterator[ClusterProblem]:
+    def _link_problems(self, reports: dict[int, NodeReport], links: Links) -> Iterator[Problem]:
         """Yield one problem for each broken link. Both ends report it, and blame the other one."""
         if leader_id := self._leader_id():
             for i, report in sorted(reports.items()):
                 # A member that starts, or whose disk hangs, sends no responses either.
                 is_running = report.running_state is RunningState.RUNNING
-                if self._is_cut_off(report) and is_running and not _has_problem(report, "disk"):
+                has_disk_problem = has_problem(report, ProblemKind.DISK)
+                if self._is_cut_off(report) and is_running and not has_disk_problem:
                     text = f"{self._label(i)} has no contact with the leader "
                     text += self._label(leader_id)
-                    rest = [r for j, r in reports.items() if j not in (i, leader_id)]
-                    if rest and all(causes.cut_seconds(report, other) for other in rest):
+                    rest = [links[frozenset((i, j))] for j in reports if j not in (i, leader_id)]
+                    if rest and all(link.cut_seconds for link in rest):
                         text += " and the other members"
                     ages = [report.without_leader_seconds]
                     if leader := reports.get(leader_id):
                         ages.append(leader.last_contact_seconds.get(i))
-                        text += causes.direction(report, leader, self._membership)
+                        text += links[frozenset((i, leader_id))].describe_direction(
+                            self._membership
+                        )
                     text += f": {CHECK_LINK}"
-                    yield ClusterProblem("no contact", i, text, max(a or 0 for a in ages) or None)
+                    seconds = max(age or 0 for age in ages) or None
+                    yield Problem(ProblemKind.NO_CONTACT, text, node_id=i, seconds=seconds)
             return
         # Without a leader, only voters exchange messages.
         voters = sorted(reports.keys() - set(self._membership.conf_state.learners))
         for i in voters:
-            lost = [j for j in voters if j > i and _have_no_contact(reports[i], reports[j])]
+            lost = [
+                j for j in voters if j > i and links[frozenset((i, j))].is_silent_without_leader
+            ]
             if lost:
                 others = " and ".join(map(self._label, lost))
                 text = f"{self._label(i)} has no contact with {others}: {CHECK_LINK}"
-                yield ClusterProblem("no contact", i, text)
+                yield Problem(ProblemKind.NO_CONTACT, text, node_id=i)
 
     def _is_cut_off(self, report: NodeReport) -> bool:
         """Return True if messages between the leader and a member are lost in any direction."""
@@ -542,40 +559,32 @@ class Observations:
         # The leader updates its problems only once a second.
         contact = leader.last_contact_seconds.get(report.node_id)
         is_silent = contact is None or contact > leader.election_timeout
-        return not follows or (is_silent and _has_problem(leader, f"node {report.node_id}"))
+        is_reported = any(
+            problem.kind is ProblemKind.SILENT_MEMBER and problem.node_id == report.node_id
+            for problem in leader.problems
+        )
+        return not follows or (is_silent and is_reported)
 
-    def _replication_problems(self, leader: NodeReport) -> Iterator[ClusterProblem]:
+    def _replication_problems(self, leader: NodeReport) -> Iterator[Problem]:
         voters = len(self._membership.peers) - len(self._membership.conf_state.learners)
         if self.expected_voters not in (None, voters):
             text = f"the number of voters is {voters} instead of {self.expected_voters}"
-            yield ClusterProblem("voters", None, text)
+            yield Problem(ProblemKind.VOTERS, text)
         for i, report in sorted(self.reports().items()):
-            if self._is_cut_off(report) or _has_problem(report, "disk", "state machine"):
+            is_blocked = has_problem(report, ProblemKind.DISK, ProblemKind.STATE_MACHINE)
+            if self._is_cut_off(report) or is_blocked:
                 continue  # the cause has its own line
             node, progress = self._label(i), leader.peers.get(i)
             if progress is not None and progress.state is ProgressState.SNAPSHOT:
-                yield ClusterProblem("behind", i, f"{node} is behind and receives a snapshot: wait")
+                text = f"{node} is behind and receives a snapshot: wait"
+                yield Problem(ProblemKind.BEHIND, text, node_id=i)
             elif self._is_behind(report):
                 text = (
                     f"{node} is behind: it has applied {report.applied:,} of {leader.committed:,} "
                     "entries. If the lag does not shrink, check its disk and CPU, and the network "
                     f"and MTU between it and the leader {self._label(leader.node_id)}"
                 )
-                yield ClusterProblem("behind", i, text)
-
-
-def _has_problem(report: NodeReport, *kinds: str) -> bool:
-    return any(problem.kind in kinds for problem in report.problems)
-
-
-def _have_no_contact(one: NodeReport, other: NodeReport) -> bool:
-    """Return True if one of two voters has had no message of the other since it lost its leader."""
-    return any(
-        (age := a.last_contact_seconds.get(b.node_id)) is None or age > problem.seconds
-        for a, b in ((one, other), (other, one))
-        for problem in a.problems
-        if problem.kind == "leader"
-    )
+                yield Problem(ProblemKind.BEHIND, text, node_id=i)
 
 
 def _waiting(report: NodeReport) -> str:
@@ -588,25 +597,26 @@ def _same_cluster(one: NodeReport, other: NodeReport) -> bool:
     return one.cluster_id == other.cluster_id and len(fingerprints) < 2
 
 
-def _own_problems(report: NodeReport, node: str) -> Iterator[ClusterProblem]:
+def _own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
     """Yield the problems that a node knows itself, unless they repeat another problem."""
     i = report.node_id
     if report.running_state is not RunningState.RUNNING:
-        yield ClusterProblem("not running", i, f"{node} is {report.running_state}: see its log")
-    repeated = {"leader", *(f"node {n}" for n in report.membership.peers)}
+        text = f"{node} is {report.running_state}: see its log"
+        yield Problem(ProblemKind.NOT_RUNNING, text, node_id=i)
+    repeated = {ProblemKind.LEADER, ProblemKind.SILENT_MEMBER}
     repeated.update(() if report.is_leader else _DATA_PROBLEMS)
     for own in report.problems:
-        if own.kind not in repeated and not own.kind.removeprefix("warning: ").startswith(DEGRADED):
-            has_ended = own.kind == "event loop"  # otherwise the node would not answer
+        if own.kind not in repeated and not own.is_degradation:
+            has_ended = own.kind is ProblemKind.EVENT_LOOP  # otherwise the node would not answer
             is_warning = has_ended or own.is_warning
-            yield ClusterProblem(own.kind, i, f"{node}: {own.text}", own.seconds, is_warning)
+            yield replace(own, text=f"{node}: {own.text}", is_warning=is_warning, node_id=i)
     if report.has_last_snapshot_failed:
         text = f"the last snapshot of {node} failed, so its log grows: see its log messages"
-        yield ClusterProblem("snapshot", i, text, is_warning=True)
+        yield Problem(ProblemKind.SNAPSHOT, text, is_warning=True, node_id=i)
     days = report.certificate_days_left
     if days is not None and days < 0:
         text = f"the certificate of {node} has expired: renew it, and do not restart the node"
-        yield ClusterProblem("certificate expired", i, text, -days * 86400)
+        yield Problem(ProblemKind.CERTIFICATE_EXPIRED, text, node_id=i, seconds=-days * 86400)
     elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
         text = f"the certificate of {node} expires in {format_days(days)}: renew it"
-        yield ClusterProblem("certificate", i, text, is_warning=True)
+        yield Problem(ProblemKind.CERTIFICATE, text, is_warning=True, node_id=i)

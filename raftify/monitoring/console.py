@@ -6,6 +6,7 @@ import asyncio
 import ipaddress
 from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from importlib.resources import files
 from typing import Any, Final
 
@@ -17,6 +18,7 @@ from raftify.monitoring.poller import ClusterPoller
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
 from raftify.raft.transport.http_listener import serve_app
+from raftify.raft.wire.problem import ProblemKind
 
 #: Seconds between two messages to a page.
 _SEND_INTERVAL: Final = 0.1
@@ -181,12 +183,14 @@ class _Console:
 
 async def _message_of(poller: ClusterPoller) -> str:
     status, observed = await poller.status(), poller.observations
-    for problem in status.problems:
-        if problem.kind == "state machine":  # its exception can quote data, and there is no login
-            problem.text = (
+    for position, problem in enumerate(status.problems):
+        if problem.kind is ProblemKind.STATE_MACHINE:
+            # The original text can quote data in an exception, and the console has no login.
+            text = (
                 f"the state machine of {status.label(problem.node_id)} has failed or is blocked: "
                 "`raftify-cli status` shows the cause"
             )
+            status.problems[position] = replace(problem, text=text)
     leader = observed.leader()
     writes = {i: report.latency.get("write") for i, report in observed.reports().items()}
     message = {

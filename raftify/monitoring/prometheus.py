@@ -15,7 +15,8 @@ from raftify.errors import ConfigError
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.latency import BUCKETS
 from raftify.raft.transport.interface import Health
-from raftify.raft.wire.report import NodeReport
+from raftify.raft.wire.problem import ProblemKind
+from raftify.raft.wire.report import NodeReport, has_problem
 
 #: The help text by name, without the prefix. The suffix determines the type.
 METRICS: Final = {
@@ -75,7 +76,22 @@ METRICS: Final = {
 }
 #: These series begin at 0, because `rate` does not see the first value of a new one.
 _USUAL_ERRORS: Final = ("DeadlineExceeded", "NoLeader", "Overloaded")
-_DEGRADATIONS: Final = ("disk", "event loop", "state machine", "network", "link", "clock")
+#: The kinds that have a series in the metrics `problem` and `degraded`.
+_PROBLEMS: Final = (
+    ProblemKind.EVENT_LOOP,
+    ProblemKind.STATE_MACHINE,
+    ProblemKind.DISK,
+    ProblemKind.STORAGE_QUOTA,
+    ProblemKind.THREAD,
+)
+_DEGRADATIONS: Final = (
+    ProblemKind.DISK,
+    ProblemKind.EVENT_LOOP,
+    ProblemKind.STATE_MACHINE,
+    ProblemKind.NETWORK,
+    ProblemKind.LINK,
+    ProblemKind.CLOCK,
+)
 #: Seconds for which a scrape waits for the event loops.
 _TIMEOUT: Final = 2.0
 
@@ -188,9 +204,8 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
             name, state, queue = key.split("/", 2)
             yield name, "", {"queue": queue, "state": state}, count
     yield "node_info", "", {"node_id": str(m.node_id), "version": m.version}, 1
-    problems = {problem.kind for problem in m.problems}
-    for kind in ("event loop", "state machine", "disk", "storage quota", "thread"):
-        yield "problem", "", {"kind": kind.replace(" ", "_")}, float(kind in problems)
+    for problem in _PROBLEMS:
+        yield "problem", "", {"kind": problem.replace(" ", "_")}, float(has_problem(m, problem))
     for peer in m.membership.peers.values():
         labels = {"peer_id": str(peer.node_id), "peer": peer.machine_name}
         for name, further, value in _of_member(m, peer.node_id):
@@ -216,7 +231,11 @@ def _of_member(m: NodeReport, node_id: int) -> Iterator[tuple[str, dict[str, str
         yield "peer_round_trip_seconds", {}, link.round_trip_seconds
         yield "peer_reconnects_total", {}, link.reconnects
         yield "peer_clock_offset_seconds", {}, link.clock_seconds
-    # The other warnings describe a distant member, which can be intended.
-    found = {e.kind.replace("warning: clock", "clock") for e in m.degraded if e.number == node_id}
+    # A warning about a network or a link describes a distant member, which can be intended.
+    found = {
+        each.kind
+        for each in m.degraded
+        if each.node_id == node_id and (not each.is_warning or each.kind is ProblemKind.CLOCK)
+    }
     for kind in _DEGRADATIONS:
         yield "degraded", {"kind": kind.replace(" ", "_")}, float(kind in found)

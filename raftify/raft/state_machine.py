@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from io import BytesIO
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol, Self, cast
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import signature_of
+from raftify.raft.wire.problem import Problem
 
 if TYPE_CHECKING:
     # typing_extensions is part of every type checker and not needed at run time.
@@ -92,11 +93,10 @@ class AbstractStateMachine(ABC):
     program_version: bytes = b""
     #: Replaces the name of this class in error messages, for example if it wraps another class.
     name_in_errors: str = ""
-    #: Problems for `raftify-cli status` and the log, by a short name such as "cache". To change
-    #: them, assign another mapping, because the node reads it on another thread.
-    #: With a name that begins with "warning: ", the cluster stays healthy. A name that the node
-    #: uses itself, such as "disk", is reported as "program's disk".
-    problems: Mapping[str, str] = MappingProxyType({})
+    #: Problems for `raftify-cli status` and the log, such as
+    #: `[Problem.of_program("cache", "the cache is full")]`. Each needs a different name. To change
+    #: them, assign another sequence, because the node reads it on another thread.
+    problems: Sequence[Problem] = ()
     #: Numbers for `NodeReport.counts`, by name. They must not be negative. Assign them likewise.
     reported_counts: Mapping[str, int] = MappingProxyType({})
 

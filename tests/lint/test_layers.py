@@ -25,7 +25,7 @@ MAX_ENTRIES = 12
 ORDER = {
     "": "errors messagepack version < concurrency core < raft < objects coordination "
     "< monitoring testing < blocking cli < __init__",
-    "raft": "latency peers service state_machine < config wire < sessions < storage transport "
+    "raft": "latency peers service < config wire < state_machine < sessions < storage transport "
     "< client node < api",
     "raft/node": "shared < leader < apply < loop < membership snapshots status < start < service "
     "< node",

@@ -26,5 +26,12 @@ def progress(node_id: int, **changes: object) -> dict[int, object]:
     return {node_id: values | changes}
 
 
-def event(kind: str, seconds: float, text: str = "text") -> dict[str, object]:
-    return {"kind": kind, "text": text, "seconds": seconds}
+def event(kind: str, seconds: float, text: str = "text", **more: object) -> dict[str, object]:
+    """Return an item of `events` or of `problems`."""
+    return {"kind": kind, "text": text, "seconds": seconds} | more
+
+
+def degraded(kind: str, node_id: int, text: str = "text", **more: object) -> dict[str, object]:
+    """Return an item of `degraded`, with all fields."""
+    values = {"is_warning": False, "other_id": None, "name": "", "is_degradation": True}
+    return event(kind, 5, text, node_id=node_id) | values | more

@@ -34,9 +34,9 @@ from raftify.concurrency.lifespan import handle_signal
 from raftify.errors.arguments import require_extra
 from raftify.monitoring import ANSWER_TIMEOUT
 from raftify.raft.peers import Address
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 if TYPE_CHECKING:
-    from raftify.monitoring.causes import ClusterProblem
     from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus
 
 _EPILOG: Final = """\
@@ -136,8 +136,9 @@ async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
         announced = set()
         while not (status := await poller.status()).healthy and time.monotonic() < deadline:
             first = status.problems[0]
-            if sys.stderr.isatty() and (first.kind, first.node_id) not in announced:
-                announced.add((first.kind, first.node_id))
+            key = first.kind, first.name, first.node_id
+            if sys.stderr.isatty() and key not in announced:
+                announced.add(key)
                 print(f"waiting: {first.text}", file=sys.stderr)
             await asyncio.sleep(0.1)
         with suppress(BrokenPipeError):  # `main` would return 0, which means healthy
@@ -236,9 +237,10 @@ def _cells(member: MemberStatus) -> dict[str, object]:
     }
 
 
-def _since(problem: ClusterProblem) -> str:
+def _since(problem: Problem) -> str:
     if problem.seconds is None:
-        return "" if problem.is_warning or problem.kind == "rejected" else " (start unknown)"
+        has_no_start = problem.is_warning or problem.kind is ProblemKind.REJECTED
+        return "" if has_no_start else " (start unknown)"
     pattern = "%H:%M:%S %Z" if problem.seconds < 43200 else "%Y-%m-%d %H:%M %Z"
     start = time.strftime(pattern, time.localtime(time.time() - problem.seconds))
     return f" (since {start}, {_duration(problem.seconds)} ago)"

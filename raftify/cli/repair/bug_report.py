@@ -17,7 +17,8 @@ from raftify.cli.output import print_result, print_warning
 from raftify.concurrency.files import private_opener
 from raftify.errors import ConfigError, RaftifyError
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
-from raftify.raft.wire.report import NodeReport, is_problem_of_node
+from raftify.raft.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
+from raftify.raft.wire.report import NodeReport
 from raftify.version import VERSION
 
 #: The texts of a state machine can quote its data.
@@ -40,9 +41,15 @@ def add_bug_report(commands: Commands) -> None:
     command.add_argument("path", type=Path, metavar="FILE", help="a new file for the JSON")
 
 
+def _can_quote_data(problem: Problem) -> bool:
+    if problem.kind is ProblemKind.STATE_MACHINE:
+        return not problem.is_degradation  # the node quotes the errors of the state machine
+    return problem.kind in KINDS_OF_STATE_MACHINES
+
+
 def _without_user_data(report: NodeReport) -> NodeReport:
     problems = tuple(
-        p if is_problem_of_node(p.kind) else replace(p, text=_OMITTED) for p in report.problems
+        replace(p, text=_OMITTED) if _can_quote_data(p) else p for p in report.problems
     )
     return replace(report, problems=problems, failure=report.failure and _OMITTED, last_entries=())
 

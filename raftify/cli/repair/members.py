@@ -20,13 +20,20 @@ from raftify.cli.options import (
 from raftify.cli.output import print_result, print_warning
 from raftify.errors import ConfigError, Rejected
 from raftify.raft.peers import Membership
-from raftify.raft.wire.report import ReportedEvent, RunningState
+from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.raft.wire.report import RunningState, has_problem
 
 if TYPE_CHECKING:
     from raftify.monitoring.cluster_status import Observations
 
 #: The kinds of problems with which a member may not store entries, apply them, or run commands.
-_FAULTS: Final = ("disk", "state machine", "storage quota", "shape", "shape of a dict")
+_FAULTS: Final = (
+    ProblemKind.DISK,
+    ProblemKind.STATE_MACHINE,
+    ProblemKind.STORAGE_QUOTA,
+    ProblemKind.SHAPE,
+    ProblemKind.SHAPE_OF_DICT,
+)
 _CHECK_INTERVAL: Final = 0.1
 
 
@@ -72,8 +79,8 @@ def _ids(membership: Membership, names: Iterable[str]) -> set[int]:
     return {i for name in names for i in find_ids(name, membership)}
 
 
-def _degradations(observed: Observations, node_id: int) -> list[ReportedEvent]:
-    return [d for r in observed.reports().values() for d in r.degraded if d.number == node_id]
+def _degradations(observed: Observations, node_id: int) -> list[Problem]:
+    return [d for r in observed.reports().values() for d in r.degraded if d.node_id == node_id]
 
 
 def _warn_of_slow_voters(observed: Observations, membership: Membership, old: set[int]) -> None:
@@ -81,9 +88,9 @@ def _warn_of_slow_voters(observed: Observations, membership: Membership, old: se
     for i, report in sorted(observed.reports().items()):
         if i in membership.conf_state.voters and i not in old:
             name = membership.peers[i].machine_name
-            if any(found.kind == "event loop" for found in _degradations(observed, i)):
+            if any(found.kind is ProblemKind.EVENT_LOOP for found in _degradations(observed, i)):
                 print_warning(f"{name} is starved, so writes can become slow; see `status`")
-            if any(problem.kind == "thread" for problem in report.problems):
+            if has_problem(report, ProblemKind.THREAD):
                 print_warning(f"{name} has stuck threads, so writes can become slow; see `status`")
 
 
@@ -99,8 +106,9 @@ def _fault(observed: Observations, node_id: int, since: float, committed: int) -
     follows = (report.leader_id, report.term) == (leader.node_id, leader.term)
     if not follows or contact is None or observed.time_of(leader) - contact <= since:
         return "has no contact with the leader"
+    own = [problem for problem in report.problems if not problem.is_degradation]
     # The comparison with other members finds a hanging disk or state machine much earlier.
-    for problem in (*report.problems, *_degradations(observed, node_id)):
+    for problem in (*own, *_degradations(observed, node_id)):
         if problem.kind in _FAULTS:
             return f"has a problem with its {problem.kind}"
     return "is behind" if report.applied < committed else ""

@@ -14,6 +14,7 @@ from raftify.coordination.store.state import Coordination, QueueLengths
 from raftify.errors import CommandFailed, ConfigError, RejectEntry
 from raftify.errors.text import printable
 from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Clients choose the names of queues, and each name creates series in Prometheus. So only this
 #: number of queues is reported by name, with this many bytes of it.
@@ -51,14 +52,14 @@ class CoordinationMachine(StreamingStateMachine):
 
     # The node reads these two on another thread. Properties cost nothing for each command.
     @property
-    def problems(self) -> Mapping[str, str]:  # type: ignore[override]
-        usage, found = self.state.usage(), dict[str, str]()
+    def problems(self) -> list[Problem]:  # type: ignore[override]
+        usage, found = self.state.usage(), list[Problem]()
         if usage.is_high:
             text = f"{usage}. At the quota, writes that enlarge it fail: {REMEDY}"
-            found["warning: data quota"] = text
+            found.append(Problem(ProblemKind.DATA_QUOTA, text, is_warning=True))
         if dead := self.state.queue_keys[b"dead"]:
             text = f"queues have dead letters ({dead:,}): see `raftify-cli describe queues ADDR`"
-            found["warning: dead letters"] = text
+            found.append(Problem(ProblemKind.DEAD_LETTERS, text, is_warning=True))
         return found
 
     @property

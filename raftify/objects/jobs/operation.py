@@ -35,6 +35,7 @@ from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 from raftify.raft.service import Caller
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Begins the request of an operator. An encoded `Operate` follows.
 OPERATE_PREFIX: Final = b"\xc1jobs"
@@ -151,10 +152,10 @@ def _publish(replica: Replica, summary: _Summary, *, is_leader: bool) -> None:
         "jobs_dead": dead,
         "jobs_paused": int(is_paused),
     }
-    for key, applies, text in (
-        ("pause of jobs", is_leader and is_paused, _PAUSED),
-        ("warning: dead letters", is_leader and dead, _DEAD.format(dead)),
-        ("warning: late jobs", late and not is_paused, _LATE.format(late)),
-        ("warning: code of jobs", missing, _MISSING.format(missing)),
+    for kind, applies, text, is_warning in (
+        (ProblemKind.PAUSED_JOBS, is_leader and is_paused, _PAUSED, False),
+        (ProblemKind.DEAD_LETTERS, is_leader and dead, _DEAD.format(dead), True),
+        (ProblemKind.LATE_JOBS, late and not is_paused, _LATE.format(late), True),
+        (ProblemKind.CODE_OF_JOBS, missing, _MISSING.format(missing), True),
     ):
-        replica.warn(key, text if applies else "")
+        replica.set_problem(Problem(kind, text if applies else "", is_warning))

@@ -41,6 +41,7 @@ from raftify.objects.leader.template import Channel, Template
 from raftify.objects.leader.threads import ThreadRunner, Threads
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Seconds before the next child is started. The delay doubles while children end or cannot start
 #: without a command as the cause.
@@ -51,7 +52,6 @@ _MAX_DELAY: Final = 5.0
 _JOB_BYTES: Final = 256 << 10
 #: The number of lines of a child's stack that are logged.
 _STACK_LINES: Final = 14
-_WARNING: Final = "child process"
 
 _decode_reply: Final = msgpack.Decoder(JobReply).decode
 
@@ -112,6 +112,10 @@ class ChildRunner:
             return self._thread.position()
         return IDLE if self._channel is None else self._template.position
 
+    def _report(self, text: str) -> None:
+        """Show why no child process runs the commands. An empty text ends this problem."""
+        self._replica.set_problem(Problem(ProblemKind.CHILD_PROCESS, text))
+
     def abandon(self, problem: str) -> None:
         if self._thread is not None:
             self._thread.abandon(problem)
@@ -140,16 +144,16 @@ class ChildRunner:
             try:
                 channel = await self._template.fork()
             except OSError as error:
-                self._replica.warn(_WARNING, f"cannot start a child process for commands: {error}")
+                self._report(f"cannot start a child process for commands: {error}")
                 await self._template.close()
             except ConfigError as error:
-                self._replica.warn(_WARNING, f"commands now run on a thread, because {error}")
+                self._report(f"commands now run on a thread, because {error}")
                 self._thread = self._create_thread()
                 self._cancel_job()
                 await self._template.close()
                 return
             else:
-                self._replica.warn(_WARNING, "")
+                self._report("")
                 await self._end_child(is_lost=await self._serve(channel))
 
     async def _serve(self, channel: Channel) -> bool:

@@ -58,6 +58,7 @@ from raftify.objects.store.records import (
 )
 from raftify.objects.values.methods import encode_failure
 from raftify.raft.client.session import Session
+from raftify.raft.wire.problem import Problem
 
 #: A batch takes no further request above this size, so that its first callers do not wait long.
 _BATCH_BYTES: Final = 1 << 20
@@ -132,7 +133,8 @@ class Batch(Struct, array_like=True):
             executed. Callers get the results only when `apply` has accepted the entry.
         enlarges: a transaction enlarges the data. The entry then must not use the reserve of the
             quota, which is kept for deletions.
-        warning: about a field that is too large, or why the shape cannot be stored.
+        large_field: the warning about a field that is too large for one stored record.
+        shape_failure: why the shape cannot be stored, or "".
         next_job: the earliest time of the jobs that its commands have scheduled.
         job_failure: describes one of the jobs whose last attempt has failed, or is "".
         new_shape: the name of the shape that replaces the stored one, or "".
@@ -141,7 +143,8 @@ class Batch(Struct, array_like=True):
     entry: bytes = b""
     results: list[bytes | Refusal] = []
     enlarges: bool = False
-    warning: str = ""
+    large_field: Problem | None = None
+    shape_failure: str = ""
     next_job: float = math.inf
     job_failure: str = ""
     new_shape: str = ""
@@ -180,7 +183,7 @@ class _Draft:
             if outcome.next_job < batch.next_job:
                 batch.next_job = outcome.next_job
         if outcome.large_field:
-            batch.warning = outcome.large_field
+            batch.large_field = outcome.large_field
         self.size += outcome.size
 
 
@@ -263,7 +266,7 @@ class Executor:
         try:
             shape = shape_changes(self._definition, view)
         except MalformedMessage as error:
-            batch.warning = str(error)
+            batch.shape_failure = str(error)
             return None
         if shape is not None and SHAPE in shape.records and view.get(SHAPE) is not None:
             batch.new_shape = self._definition.shape.name

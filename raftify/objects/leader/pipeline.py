@@ -13,7 +13,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Final
 
@@ -41,6 +41,7 @@ from raftify.objects.values.methods import split_call
 from raftify.raft.api.raft import Raft
 from raftify.raft.api.service_calls import Leadership
 from raftify.raft.client.session import Session
+from raftify.raft.wire.problem import Problem
 
 #: Seconds for a command without a `time_limit`. It is shorter than the default timeout of a call,
 #: so that the caller learns the cause, and the commands behind it still succeed.
@@ -261,7 +262,7 @@ class Pipeline:
         if batch is not None and batch.entry:
             self._append(leadership, batch, [])
         elif batch is not None:
-            self.shapes.fail(batch.warning)
+            self.shapes.fail(batch.shape_failure)
 
     async def _execute_until_refused(self, leadership: Leadership) -> None:
         is_reset, self._must_reset = True, False
@@ -363,8 +364,8 @@ class Pipeline:
     # -- append and answer ------------------------------------------------------------------
 
     def _append(self, leadership: Leadership, batch: Batch, calls: list[_Call]) -> None:
-        if batch.warning:
-            self._warn(batch.warning)
+        if batch.large_field:
+            self._warn(batch.large_field)
         if not batch.entry:
             _answer(calls, batch)
             return
@@ -373,12 +374,15 @@ class Pipeline:
         self._gather_until = self._loop.time() + _GATHER_SECONDS
         future.add_done_callback(partial(self._on_applied, appended))
 
-    def _warn(self, text: str) -> None:
-        field, warn = f"warning: {text.partition(' ')[0]}", self._replica.warn
-        warn(field, text)
-        if field in self._warning_ends:
-            self._warning_ends[field].cancel()
-        self._warning_ends[field] = self._loop.call_later(WARNING_SECONDS, warn, field, "")
+    def _warn(self, large_field: Problem) -> None:
+        """Show the warning until no command has changed the field for `WARNING_SECONDS`."""
+        set_problem = self._replica.set_problem
+        set_problem(large_field)
+        if large_field.name in self._warning_ends:
+            self._warning_ends[large_field.name].cancel()
+        self._warning_ends[large_field.name] = self._loop.call_later(
+            WARNING_SECONDS, set_problem, replace(large_field, text="")
+        )
 
     def _log_job_failure(self, text: str) -> None:
         if text and (now := self._loop.time()) >= self._no_job_failure_log_until:

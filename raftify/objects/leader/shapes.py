@@ -59,6 +59,7 @@ from raftify.objects.values.shape import Field, Shape, name_of
 from raftify.raft.api.raft import Raft
 from raftify.raft.api.service_calls import Leadership
 from raftify.raft.service import Caller
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Begins the request of an operator. "?" or "!" and the name of a shape follow.
 ACCEPT_PREFIX: Final = b"accept-shape "
@@ -292,7 +293,7 @@ class ShapeSwitch:
             if dicts:
                 with suppress(RaftifyError):  # the next check tries again
                     problem = await read(partial(_refused_key, dicts))
-            self._replica.warn("shape of a dict", problem)
+            self._replica.set_problem(Problem(ProblemKind.SHAPE_OF_DICT, problem))
             await asyncio.sleep(_DICT_INTERVAL if dicts else _SHAPE_INTERVAL)
 
     async def wait_until_allowed(

@@ -35,6 +35,7 @@ from raftify.objects.state.context import Interrupted
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Seconds between two checks whether an abandoned thread has ended.
 _CHECK_INTERVAL: Final = 1.0
@@ -90,7 +91,7 @@ class Threads:
         text = next(iter(self._stuck.values()), "")
         if text:
             text += ". Its thread still runs, and slows this member down: restart the member"
-        self._raft.state_machine().warn("thread", text)
+        self._raft.state_machine().set_problem(Problem(ProblemKind.THREAD, text))
 
 
 class Runner(Protocol):

@@ -99,7 +99,8 @@ class DirectAccess(StateTransaction):
 
     def add(self, outcome: CommandOutcome) -> None:
         """Store the changes of a transaction. Call `flush` before."""
-        self.warning = outcome.large_field or self.warning
+        if outcome.large_field:
+            self.warning = outcome.large_field.text
         if outcome.changes is not None:
             self._note_insertions(outcome.changes)
             self.records.update(outcome.changes)

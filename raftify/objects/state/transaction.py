@@ -49,6 +49,7 @@ from raftify.objects.state.table import Table
 from raftify.objects.store.jobs import Jobs
 from raftify.objects.store.records import COUNT, Changes, Reader
 from raftify.objects.values.methods import Method, describe_error, encode_failure, split_call
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 R = TypeVar("R")
 _OnError = Callable[[BaseException], None] | None
@@ -76,7 +77,7 @@ class CommandOutcome(Struct):
         size: an upper bound for the bytes of the changes and the result in an entry.
         growth: an upper bound for the bytes by which the user's data grows, for the quota. It is
             negative if the data shrinks.
-        large_field: a warning about a plain field that should be a table, or "".
+        large_field: a warning about a plain field that should be a table, or None.
         next_job: the earliest `JobRecord.time` of the jobs that the command has scheduled.
         is_final: the command has returned, or has raised a declared exception. An idempotency key
             stores only such a result, because other failures can be temporary.
@@ -88,7 +89,7 @@ class CommandOutcome(Struct):
     changes: Changes | None = None
     size: int = 0
     growth: int = 0
-    large_field: str = ""
+    large_field: Problem | None = None
     next_job: float = math.inf
     is_final: bool = False
     job_failure: str = ""
@@ -122,7 +123,7 @@ class StateTransaction(Scope):
         self.definition = definition
         #: The values for `CommandOutcome.size` and `growth`, so far.
         self._size = self._growth = 0
-        self._large_field = ""
+        self._large_field: Problem | None = None
         self.state: Any = object.__new__(definition.kind)
         self.state.__dict__["_raftify_transaction"] = self
         #: The stored bytes of the plain fields that were read.
@@ -269,17 +270,20 @@ class StateTransaction(Scope):
         """Count a change of `size` bytes. Fail if the transaction becomes too large."""
         self._size += size + _RECORD_BYTES
         if self._size > self.max_bytes:
+            advice = self._large_field.text if self._large_field else HOW_TO_SPLIT
             self.fail(
                 f"its changes and its result exceed {MAX_TRANSACTION_BYTES >> 20} MiB, the limit "
-                f"of a log entry. {self._large_field or HOW_TO_SPLIT}"
+                f"of a log entry. {advice}"
             )
 
     def _report_large(self, name: str, size: int) -> None:
-        self._large_field = (
-            f"{self.definition.name}.{name} has {size >> 10} KiB in one record. Each command that "
+        field = f"{self.definition.name}.{name}"
+        text = (
+            f"{field} has {size >> 10} KiB in one record. Each command that "
             "uses it reads and writes all of it, and it cannot exceed "
             f"{MAX_TRANSACTION_BYTES >> 20} MiB: declare it as a Table"
         )
+        self._large_field = Problem(ProblemKind.LARGE_FIELD, text, is_warning=True, name=field)
 
 
 class _GuardedReader:

@@ -24,7 +24,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from hashlib import sha256
 from pathlib import Path
@@ -49,6 +49,7 @@ from raftify.objects.store.records import (
 )
 from raftify.objects.store.snapshot import read_records, write_records
 from raftify.raft.state_machine import BinaryWriter, PersistentStateMachine
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 _decode_entry: Final = msgpack.Decoder(ChangeEntry).decode
 
@@ -79,13 +80,14 @@ class Replica(PersistentStateMachine):
         #: Returns why the member's class cannot use the stored shape, or "". The node calls it on
         #: its event loop.
         self.shape_problem: Callable[[], str] = lambda: ""
-        self._warnings: dict[str, str] = {}
-        self._warnings_lock = Lock()
+        #: By kind and name. `set_problem` replaces the dict, so reading it needs no lock.
+        self._problems: dict[tuple[ProblemKind, str], Problem] = {}
+        self._problems_lock = Lock()
 
     @property
-    def problems(self) -> Mapping[str, str]:  # type: ignore[override]
-        problem = self.shape_problem()
-        return {"shape": problem, **self._warnings} if problem else self._warnings
+    def problems(self) -> list[Problem]:  # type: ignore[override]
+        shape = [Problem(ProblemKind.SHAPE, text)] if (text := self.shape_problem()) else []
+        return [*shape, *self._problems.values()]
 
     # -- for the member ---------------------------------------------------------------------
 
@@ -102,10 +104,14 @@ class Replica(PersistentStateMachine):
             raise StorageCorrupted(f"this member rebuilds its records: {damage}")
         return records.reader()
 
-    def warn(self, key: str, text: str) -> None:
-        """Show a problem in the status and in the log, or end it with "", on any thread."""
-        with self._warnings_lock:
-            self._warnings = {k: v for k, v in {**self._warnings, key: text}.items() if v}
+    def set_problem(self, problem: Problem) -> None:
+        """Show a problem in the status and in the log. Any thread can call this method.
+
+        The problem replaces the one with the same kind and name. An empty text ends that problem.
+        """
+        with self._problems_lock:
+            changed = self._problems | {(problem.kind, problem.name): problem}
+            self._problems = {key: each for key, each in changed.items() if each.text}
 
     def clear_dead_readers(self) -> None:
         """Release the old pages that the readers of a killed child process keep."""

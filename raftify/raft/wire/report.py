@@ -14,22 +14,14 @@ from raftify.core.membership.progress import ProgressState
 from raftify.core.types import Role
 from raftify.errors import MalformedMessage
 from raftify.raft.peers import Membership
+from raftify.raft.wire.problem import Problem, ProblemKind, Seconds
 
 #: Numbers with their valid ranges. A reader converts them to dates, which have limits.
-_Seconds = Annotated[float, -1, 4e9]
 _Difference = Annotated[float, -1e12, 1e12]
 _Days = Annotated[float, -4e4, 1e7]
 _Signed = Annotated[int, -(1 << 63), 1 << 63]
 #: Maximum length of a mapping. A reader opens a connection to each member that a report names.
 _MAX_ITEMS: Final = 1024
-#: Begins the kind of a problem that is a degradation of the node itself.
-DEGRADED: Final = "degraded "
-
-
-def is_problem_of_node(kind: str) -> bool:
-    """Return True for the kinds of problems that the node describes, and no state machine."""
-    has_prefix = kind.startswith(("node ", DEGRADED, f"warning: {DEGRADED}"))
-    return has_prefix or kind in ("leader", "event loop", "disk", "storage quota")
 
 
 class RunningState(StrEnum):
@@ -61,7 +53,7 @@ class PeerMetrics:
     matched: int
     next_idx: int
     state: ProgressState
-    last_contact_seconds: _Seconds | None = field(compare=False)
+    last_contact_seconds: Seconds | None = field(compare=False)
     recent_active: bool = field(default=False, compare=False)
     paused: bool = field(default=False, compare=False)
     inflight: int = field(default=0, compare=False)
@@ -70,28 +62,19 @@ class PeerMetrics:
 
 @dataclass(frozen=True, slots=True)
 class ReportedEvent:
-    """A problem that a node has, or a change that it has seen.
+    """An election or a membership change that a node has seen.
 
     Attributes:
-        kind: of a problem "leader", "node ID", "event loop", "state machine", "disk" or
-            "storage quota"; of a change "election" or "membership"; of a degradation "disk",
-            "event loop", "state machine", "network", "link" or "clock". A node's own degradation is
-            also a problem, such as "degraded disk". A warning begins with "warning: ".
+        kind: "election" or "membership".
         text: a description for operators.
-        seconds: time since its start. It is an age, because the reader's clock may differ.
-        number: the term of an election, the log index of a membership change, or the id of a
-            degraded member.
+        seconds: time since the event. It is an age, because the reader's clock may differ.
+        number: the term of an election, or the log index of a membership change.
     """
 
     kind: str
     text: str
-    seconds: _Seconds
+    seconds: Seconds
     number: int = 0
-
-    @property
-    def is_warning(self) -> bool:
-        """True if the cluster is healthy despite this problem."""
-        return self.kind.startswith("warning: ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,10 +116,10 @@ class Metrics:
     compacted_index: int
     membership: Membership
     peers: Mapping[int, PeerMetrics]
-    last_quorum_contact_seconds: _Seconds | None = field(compare=False)
+    last_quorum_contact_seconds: Seconds | None = field(compare=False)
     failure: str = ""
     certificate_days_left: _Days | None = field(default=None, compare=False)
-    problems: tuple[ReportedEvent, ...] = field(default=(), compare=False)
+    problems: tuple[Problem, ...] = field(default=(), compare=False)
 
     @property
     def is_leader(self) -> bool:
@@ -245,6 +228,8 @@ class NodeReport(Metrics):
             reach it), or "insecure" (nothing). Empty if its transport has no port.
         state_machine: the name of its class.
         waiting_for: what a node without a leader waits for.
+        is_waiting_for_leader: `waiting_for` only says that a leader is missing. It names no other
+            obstacle, such as a lost majority or wrong settings.
         election_elapsed: ticks since the last message of a leader. The node campaigns after
             `randomized_election_timeout` ticks.
         leader_seconds: on the leader, the time since it was elected.
@@ -276,26 +261,27 @@ class NodeReport(Metrics):
     address: str = ""
     state_machine: str = ""
     waiting_for: str = ""
+    is_waiting_for_leader: bool = False
     election_elapsed: int = 0
     randomized_election_timeout: int = 0
     leader_address: str = ""
-    leader_seconds: _Seconds | None = None
-    without_leader_seconds: _Seconds | None = None
+    leader_seconds: Seconds | None = None
+    without_leader_seconds: Seconds | None = None
     leader_changes: int = 0
-    last_contact_seconds: Mapping[int, _Seconds | None] = field(default_factory=dict)
-    last_probe_seconds: Mapping[int, _Seconds] = field(default_factory=dict)
-    probing_seconds: _Seconds = 0.0
+    last_contact_seconds: Mapping[int, Seconds | None] = field(default_factory=dict)
+    last_probe_seconds: Mapping[int, Seconds] = field(default_factory=dict)
+    probing_seconds: Seconds = 0.0
     election_timeout: Annotated[float, 1e-9, 4e9] = 1.0
     events: tuple[ReportedEvent, ...] = ()
     health: MemberHealth = field(default_factory=MemberHealth)
-    degraded: tuple[ReportedEvent, ...] = ()
+    degraded: tuple[Problem, ...] = ()
     persisted: int = 0
     committed_as_leader: int = 0
     log_bytes: int | None = None
     available_bytes: int | None = None
     snapshot_term: int = 0
     snapshot_bytes: int = 0
-    snapshot_age_seconds: _Seconds | None = None
+    snapshot_age_seconds: Seconds | None = None
     snapshot_failures: int = 0
     has_last_snapshot_failed: bool = False
     pending_proposals: int = 0
@@ -314,6 +300,11 @@ class NodeReport(Metrics):
 def metrics_fields(metrics: Metrics) -> dict[str, Any]:
     """Return the fields that a `NodeReport` has in common with `Metrics`."""
     return {each.name: getattr(metrics, each.name) for each in fields(Metrics)}
+
+
+def has_problem(metrics: Metrics, *kinds: ProblemKind) -> bool:
+    """Return True if a node reports one of these kinds of problems. Degradations do not count."""
+    return any(each.kind in kinds and not each.is_degradation for each in metrics.problems)
 
 
 # -- to JSON --------------------------------------------------------------------------------
@@ -348,7 +339,7 @@ def _plain(value: object) -> object:
     if isinstance(value, Membership):
         return describe_membership(value)
     if isinstance(value, Enum):
-        return value.name.lower()
+        return value.value if isinstance(value, StrEnum) else value.name.lower()
     if isinstance(value, Mapping):
         return {str(key): _plain(item) for key, item in value.items()}
     if isinstance(value, tuple):
@@ -387,7 +378,11 @@ def _checked(value: Any, hint: Any, path: str) -> Any:
             for key, item in value.items()
         }
     elif is_dataclass(kind) and isinstance(value, dict):
-        result = _checked_fields(_nested(value) if kind is Membership else value, kind, path)
+        if kind is Membership:
+            value = _nested(value)
+        elif kind is Problem:
+            value = _with_known_kind(value)
+        result = _checked_fields(value, kind, path)
     elif not isinstance(value, list | dict):
         result = _scalar(value, kind, arguments)
     if result is None:
@@ -400,6 +395,8 @@ def _scalar(value: Any, kind: Any, arguments: tuple[Any, ...]) -> object:
     if kind in (Annotated, float):
         number, low, high = arguments or (float, 0, 1e18)
         return number(value) if type(value) in (int, number) and low <= value <= high else None
+    if issubclass(kind, StrEnum):
+        return next((member for member in kind if member == value), None)
     if issubclass(kind, Enum):
         return kind.__members__.get(str(value).upper())
     if type(value) is not kind or (kind is int and not 0 <= value < 1 << 64):
@@ -429,6 +426,14 @@ def _nested(described: dict[str, Any]) -> dict[str, Any]:
             for key, peer in peers.items()
         }
     return described | {"conf_state": described, "peers": peers}
+
+
+def _with_known_kind(problem: dict[str, Any]) -> dict[str, Any]:
+    """Treat a kind of a newer release like a problem of the program, so that readers show it."""
+    kind = problem.get("kind")
+    if isinstance(kind, str) and kind not in tuple(ProblemKind):
+        return problem | {"kind": ProblemKind.PROGRAM, "name": kind}
+    return problem
 
 
 @cache

@@ -10,6 +10,7 @@ import asyncio
 from dataclasses import replace
 from random import Random
 
+from raftify.raft.wire.problem import ProblemKind
 from raftify.testing.fault_injection.context import NotPossible, RunContext, sleep_until_end
 from raftify.testing.simulation.network.network import LinkConditions
 from raftify.testing.simulation.node import CRASH, SimulatedNode
@@ -347,7 +348,7 @@ def _ignores_stalled_disk(context: RunContext, node: SimulatedNode) -> bool:
         and not (
             conf.voters_outgoing or runtime.state.is_quitting or runtime.automatic_transfer.attempts
         )
-        and any(found[:2] == (node.id, "disk") for found in health.degraded)
+        and health.is_degraded(node.id, ProblemKind.DISK)
         and all(i in health.members and not health.is_suspect(i) for i in others)
         and all((node.last_contact_seconds(i) or 0) < timeout / 2 for i in others)
     )

@@ -99,7 +99,7 @@ async def test_a_degraded_member(monkeypatch: pytest.MonkeyPatch) -> None:
     def connect(address: str, _config: Config) -> AsyncMock:
         node, i = AsyncMock(), int(address[-1])
         health = {"disk_seconds": 0.52 if i == 3 else 0.0021, "loop_seconds": 0.001, "links": links}
-        degraded = [event("disk", 20, text) | {"number": 3}]
+        degraded = [event("disk", 20, text, node_id=3, is_degradation=True)]
         node.inspect.return_value = report(i, health=health, degraded=degraded)
         return node
 

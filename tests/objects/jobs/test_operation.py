@@ -144,7 +144,8 @@ async def test_dead_and_late_jobs_are_reported_once(
     await asyncio.sleep(4.5)
     assert leader.machine.head == head
     assert counts(leader) == {"waiting": 3, "dead": 2, "late": 1}
-    assert [*problems(leader)] == ["warning: dead letters", "warning: late jobs"]
+    found = [(problem.kind, problem.is_warning) for problem in leader.raft.metrics().problems]
+    assert found == [("dead letters", True), ("late jobs", True)]
     assert (problems(follower), counts(follower)) == ({}, {"waiting": 3, "dead": 2})
     (line,) = (text for text in caplog.messages if "has become a dead letter" in text)
     assert "'a' of `toll_bell`" in line

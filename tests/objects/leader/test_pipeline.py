@@ -244,8 +244,8 @@ async def test_the_warning_about_a_large_field_ends(members: Members) -> None:
     for size in (40_000, 40_001, 0):
         await members.call(node, Notes.write, size)
         await asyncio.sleep(WARNING_SECONDS * 0.6)
-        found = [(problem.kind, problem.is_warning) for problem in node.raft.metrics().problems]
-        assert found == [("warning: Notes.text", True)] * bool(size)
+        found = [(p.kind, p.name, p.is_warning) for p in node.raft.metrics().problems]
+        assert found == [("large field", "Notes.text", True)] * bool(size)
 
 
 @replicated(Bank, 1)

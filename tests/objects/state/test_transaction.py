@@ -169,8 +169,10 @@ def test_a_large_field_causes_a_warning(store: Store) -> None:
     store.execute("s.notes.append('x' * 32_000); s.blobs[1] = bytes(50_000)")
     assert not store.outcome.large_field
     store.execute("s.notes.append('x' * 1000)")
-    assert store.outcome.large_field.startswith("Shop.notes has 32 KiB")
-    assert store.outcome.large_field.endswith("declare it as a Table")
+    warning = store.outcome.large_field
+    assert warning is not None
+    assert warning.text.startswith("Shop.notes has 32 KiB")
+    assert warning.text.endswith("declare it as a Table")
 
 
 def test_a_memory_error_frees_the_objects_of_the_command(store: Store) -> None:

@@ -25,6 +25,7 @@ from raftify.errors import (
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.records import HEAD, Changes
 from raftify.objects.store.replica import Replica
+from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.objects.store.replicas import contents, file_of, flip_bit, write
 from tests.support.local_cluster import LocalCluster
@@ -441,9 +442,9 @@ async def test_a_long_digest_delays_the_next_one_but_no_write(cluster: Cluster) 
 @simulated(1, machine=lambda: Replica(None))
 async def test_a_warning_is_in_the_status_until_it_ends(cluster: Cluster) -> None:
     node: Member = await cluster.leader()
-    node.machine.warn("field", "Bank.names is large")
+    node.machine.set_problem(Problem(ProblemKind.LARGE_FIELD, "Bank.names is large"))
     await cluster.until(lambda: problems(node.raft) == "Bank.names is large")
-    node.machine.warn("field", "")
+    node.machine.set_problem(Problem(ProblemKind.LARGE_FIELD, ""))
     await cluster.until(lambda: not problems(node.raft))
 
 

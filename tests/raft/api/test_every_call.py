@@ -90,6 +90,7 @@ REASONS: Final = {
     "Message": "a value, validated where it is used",
     "Peer": "a value, validated where it is used",
     "ReservedId": "a value, validated where it is used",
+    "Problem*": "a value, validated where it is used",
     "ClusterView": "a return value",
     "Membership*": "a return value; its methods find nothing for an unknown id",
     **dict.fromkeys(

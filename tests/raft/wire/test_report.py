@@ -15,8 +15,9 @@ from raftify.cli.commands.describe import show_metrics, show_node
 from raftify.cli.commands.status import show_status
 from raftify.errors import MalformedMessage
 from raftify.monitoring.cluster_status import Observations
+from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.raft.wire.report import decode_report
-from tests.support.reports import progress, report
+from tests.support.reports import degraded, progress, report
 
 EVENT = {"kind": "disk", "text": "slow", "seconds": 1.5, "number": 2}
 FULL = report(
@@ -24,6 +25,7 @@ FULL = report(
     membership={"voters": [1], "peers": {1: {"address": "n:1", "is_joining": True}}},
     peers=progress(2, last_contact_seconds=1.5),
     problems=[EVENT],
+    degraded=[degraded("link", 1, other_id=2)],
     events=[EVENT],
     last_contact_seconds={1: None},
     latency={"commit": {"counts": [1], "sum": 0.5}},
@@ -33,6 +35,11 @@ FULL = report(
 def test_a_report_can_be_decoded_and_unknown_keys_are_ignored() -> None:
     decoded = decode_report(json.dumps(FULL.as_dict() | {"novelty": [1]}))
     assert (decoded, decoded.as_dict()) == (FULL, FULL.as_dict())
+
+
+def test_a_problem_of_a_newer_release_is_kept() -> None:
+    (problem,) = report(1, problems=[EVENT | {"kind": "novelty", "is_warning": True}]).problems
+    assert problem == Problem(ProblemKind.PROGRAM, "slow", True, seconds=1.5, name="novelty")
 
 
 @pytest.mark.parametrize("text", ["", "[1]", "null", "{}", "[" * 100_000], ids=lambda t: t[:9])

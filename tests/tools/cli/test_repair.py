@@ -20,7 +20,7 @@ from raftify.errors import PeerUnreachable
 from raftify.raft.peers import fingerprint
 from raftify.raft.wire.report import NodeReport
 from raftify.testing.simulation.loop import SimulatedLoop
-from tests.support.reports import event, report
+from tests.support.reports import degraded, event, report
 from tests.tools.cli.log_directories import create_survivor, open_storage, sample
 
 Nodes = dict[str, NodeReport]
@@ -29,7 +29,7 @@ PEERS = {i: {"address": f"{name}:1", "name": name} for i, name in enumerate("abc
 MEMBERS = {"index": 7, "voters": [1, 2, 3], "peers": PEERS}
 VOTERS = [LoggedMember(i, name, f"{name}:1") for i, name in enumerate("abc", 1)]
 EMPTY = LogSummary()
-HANGING, STUCK = (event(kind, 3) | {"number": 3} for kind in ("disk", "state machine"))
+HANGING, STUCK = (degraded(kind, 3) for kind in ("disk", "state machine"))
 
 
 def node(i: int, **changes: object) -> Nodes:
@@ -109,7 +109,7 @@ def test_can_stop(run: Run, nodes: Nodes, names: str, message: str) -> None:
 @pytest.mark.parametrize(
     ("changed", "warning"),
     [
-        (node(1, degraded=[event("event loop", 3) | {"number": 3}]), "c is starved"),
+        (node(1, degraded=[degraded("event loop", 3)]), "c is starved"),
         (node(3, problems=[event("thread", 3)]), "c has stuck threads"),
     ],
 )
@@ -352,6 +352,7 @@ def test_a_bug_report_has_no_user_data(run: Run) -> None:
         return format_stacks()
 
     problems = [event("state machine", 1, "private"), event("disk", 1, "slow disk")]
+    problems += [event(kind, 1, "private") for kind in ("program", "shape", "of a newer release")]
     nodes = node(1, events=[event("election", 5)], health={"disk_seconds": 3}, degraded=[HANGING])
     nodes |= node(2, problems=problems, failure="private")
 

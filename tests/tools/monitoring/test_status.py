@@ -12,7 +12,7 @@ from raftify.cli.commands.status import show_status
 from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.monitoring.cluster_status import Observations
 from raftify.raft.wire.report import NodeReport
-from tests.support.reports import MEMBERS, event, progress, report
+from tests.support.reports import MEMBERS, degraded, event, progress, report
 
 JOINING = {"index": 1, "peers": {i: {"address": f"n:{i}", "is_joining": i == 3} for i in (1, 2, 3)}}
 REFUSED = PeerUnreachable("refused")
@@ -86,11 +86,7 @@ def test_a_lag_with_a_known_cause_has_no_line_of_its_own(kind: str) -> None:
     assert texts(observe(changed)) == ["n:2 (node 2): stuck"]
 
 
-def degraded(kind: str, node_id: int, text: str = "text") -> dict[str, object]:
-    return event(kind, 5, text) | {"number": node_id}
-
-
-LINK = degraded("link", 1, "the link between n:1 (node 1) and n:3 (node 3) loses messages")
+LINK = degraded("link", 1, other_id=3)
 
 
 @pytest.mark.parametrize(
@@ -101,7 +97,11 @@ LINK = degraded("link", 1, "the link between n:1 (node 1) and n:3 (node 3) loses
         ([LINK, degraded("network", 3)], {"leader_id": 0}, [("network", 3)]),
         ([degraded("network", 1)], {"applied": 3}, [("network", 1)]),
         ([degraded("disk", 1)], {"applied": 3}, [("disk", 1), ("behind", 3)]),
-        ([degraded("warning: network", 3)], {"applied": 3}, [("behind", 3), ("network", 3)]),
+        (
+            [degraded("network", 3, is_warning=True)],
+            {"applied": 3},
+            [("behind", 3), ("network", 3)],
+        ),
         ([degraded("state machine", 3), degraded("disk", 3)], {}, [("disk", 3)]),
         (
             [degraded("state machine", 3), degraded("disk", 3)],
@@ -135,9 +135,16 @@ def test_a_member_that_answers_heartbeats_receives_messages(is_active: bool, kin
 
 
 def test_a_member_knows_best_why_its_state_machine_waits() -> None:
-    own = [event("state machine", 20, "no space"), event("degraded state machine", 5)]
+    own = [event("state machine", 20, "no space"), degraded("state machine", 2)]
     changed = report(2, problems=own, degraded=[degraded("state machine", 2)])
     assert texts(observe(changed)) == ["n:2 (node 2): no space"]
+
+
+def test_the_problems_of_a_program_do_not_count_as_those_of_the_node() -> None:
+    own = [event("program", 20, name, name=name) for name in ("disk", "behind")]
+    observed = observe(report(2, applied=3, problems=own))
+    found = [(problem.kind, problem.name) for problem in observed.status(0).problems]
+    assert found == [("program", "disk"), ("program", "behind"), ("behind", "")]
 
 
 def test_a_wrong_secret_is_named_once() -> None:
@@ -167,7 +174,7 @@ def test_names_come_first_in_one_table_of_80_columns() -> None:
 
 
 def test_warnings_are_healthy() -> None:
-    problems = [event("event loop", 3), event("warning: Bank.notes", 3)]
+    problems = [event("event loop", 3), event("large field", 3, is_warning=True)]
     status = observe(report(2, problems=problems, certificate_days_left=3)).status(0)
     assert (status.healthy, len(status.problems)) == (True, 3)
     assert all("n:2 (node 2)" in problem.text for problem in status.problems)
@@ -270,9 +277,14 @@ def test_the_status_says_what_the_nodes_wait_for() -> None:
     assert texts(observed) == [
         "no member answers this machine: n:1: not a member, waits for an answer of n:2"
     ]
-    waiting = enumerate(["a leader", "an operator", "a leader, and for an answer of n:4"], 1)
+    waiting = [(1, "any wording", True), (2, "an operator", False), (3, "a leader", True)]
     observed = observe(
-        *(report(i, role="follower", leader_id=0, waiting_for=w) for i, w in waiting)
+        *(
+            report(
+                i, role="follower", leader_id=0, waiting_for=text, is_waiting_for_leader=is_usual
+            )
+            for i, text, is_usual in waiting
+        )
     )
     assert texts(observed) == [
         "there is no leader, so no write is possible. n:2 (node 2) waits for an operator"

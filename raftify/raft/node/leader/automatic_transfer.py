@@ -34,8 +34,9 @@ from typing import Final
 
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.node.shared.degradation import SLOW_LEADER, STUCK_SECONDS, Degradation
+from raftify.raft.node.shared.degradation import SLOW_LEADER, STUCK_SECONDS
 from raftify.raft.peers import label_of
+from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.raft.wire.report import MemberHealth
 
 # All times in these constants are numbers of election timeouts.
@@ -93,24 +94,24 @@ class AutomaticTransfer:
         """Return the seconds for which this leader must be degraded before it transfers."""
         return self._unit * _HOLD_DOWNS[sum(now - at < _MEMORY * self._unit for at in self._moves)]
 
-    def _leave_degraded(self, found: Degradation, since: float, now: float) -> None:
+    def _leave_degraded(self, found: Problem, since: float, now: float) -> None:
         """Transfer or step down if that helps. This leader has been degraded since `since`.
 
         `among` are the possible targets. `quorum` are the voters that must be able to commit
         without this node.
         """
         context, members = self._context, self._health.members
-        own = members[found.node_id]
+        own = members[self._state.node_id]
         active = self._transfer.active_voters().keys() & members.keys()
         is_hanging = (own.disk_seconds or 0) > context.config.disk_stall_timeout
         if is_hanging or own.blocked_seconds > STUCK_SECONDS:
             # This leader completes no write, so a slow voter is better, too. The target can also
             # get the votes of members that it reaches and this leader does not.
             among = {i for i in active if 2 * _stall(members[i]) < _stall(own)}
-            quorum = active.union(*(members[i].links for i in among)) - {found.node_id}
+            quorum = active.union(*(members[i].links for i in among)) - {self._state.node_id}
         elif now - max(since, context.activity.leader_since) >= self._hold_down(now):
             among = self._transfer.healthy_voters() & members.keys()
-            if found.kind in ("disk", "state machine"):
+            if found.kind in (ProblemKind.DISK, ProblemKind.STATE_MACHINE):
                 # A distant voter is always suspect because of its round trips, but it can still be
                 # much faster than this leader.
                 among |= {i for i in active if _MUCH_FASTER * _delay(members[i]) < _stall(own)}

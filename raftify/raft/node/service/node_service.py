@@ -146,7 +146,7 @@ class NodeService:
             leader_id=state.leader_id,
             leader_address=state.leader_address,
             membership=state.membership,
-            problems=tuple(text for text, _ in state.problems.values()),
+            problems=tuple(problem.text for problem in state.problems),
         )
 
     async def discover(

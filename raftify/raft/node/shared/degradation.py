@@ -9,16 +9,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from itertools import combinations
 from statistics import median_low
-from typing import Final, Literal, NamedTuple
+from typing import Final
 
 from raftify.errors.text import format_seconds as _time
 from raftify.raft.peers import Membership, label_of
+from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.raft.wire.report import LinkHealth, MemberHealth
 
-#: A "link" is between two members. All other kinds belong to one member.
-Kind = Literal["disk", "event loop", "state machine", "network", "link", "clock"]
 #: The kinds that delay all writes while the member leads.
-SLOW_LEADER: Final = ("disk", "event loop", "state machine", "network")
+SLOW_LEADER: Final = (
+    ProblemKind.DISK,
+    ProblemKind.EVENT_LOOP,
+    ProblemKind.STATE_MACHINE,
+    ProblemKind.NETWORK,
+)
 #: Seconds after which a call of the state machine is stuck, whatever the other members do.
 STUCK_SECONDS: Final = 10.0
 
@@ -37,17 +41,6 @@ _ITERATIONS: Final = 5
 _ROUNDS: Final = 3
 
 
-class Degradation(NamedTuple):
-    """`text` names the machine, the cause and the next step. A warning can be a planned state."""
-
-    node_id: int
-    kind: Kind
-    text: str
-    is_warning: bool = False
-    #: The second end of a link.
-    other_id: int = 0
-
-
 class ClusterHealth:
     """The latest comparison of the members on this node."""
 
@@ -55,49 +48,68 @@ class ClusterHealth:
         #: This node, and the members whose probes arrive.
         self.members: Mapping[int, MemberHealth] = {}
         #: The degradations that have lasted, with the time of the event loop at their start.
-        self.degraded: dict[Degradation, float] = {}
+        self.degraded: dict[Problem, float] = {}
         self._suspects: set[int] = set()
         #: By member and kind: the comparisons in a row that have found it, and since when.
-        self._found: dict[tuple[int, Kind], tuple[int, float]] = {}
+        self._found: dict[tuple[int | None, ProblemKind], tuple[int, float]] = {}
 
     def update(self, members: Mapping[int, MemberHealth], known: Membership, now: float) -> None:
         before, self._found, self.degraded = self._found, {}, {}
         self.members, self._suspects = members, set()
         for found in degradations(members, known):
+            assert found.node_id is not None
             if found.kind in SLOW_LEADER:
                 self._suspects.add(found.node_id)
-            if found.kind == "disk" and members[found.node_id].is_single_flush:
+            if found.kind is ProblemKind.DISK and members[found.node_id].is_single_flush:
                 continue  # it can be a stall, and without writes no second sample corrects it
-            keys = [found[:2]]
-            if found.kind == "link":  # with loss, the number of a member's bad links varies
-                keys = [(found.node_id, "network"), (found.other_id, "network")]
+            keys: list[tuple[int | None, ProblemKind]] = [(found.node_id, found.kind)]
+            if found.kind is ProblemKind.LINK:
+                # With loss, the number of a member's bad links varies.
+                keys = [(end, ProblemKind.NETWORK) for end in (found.node_id, found.other_id)]
             rounds, since = max(before.get(key, (0, now)) for key in keys)
             self._found |= dict.fromkeys(keys, (rounds + 1, since))
             if rounds + 1 >= _ROUNDS:
                 self.degraded[found] = since
+
+    def is_degraded(self, node_id: int, kind: ProblemKind) -> bool:
+        """Return True if a member has a lasting degradation of this kind."""
+        return any((each.node_id, each.kind) == (node_id, kind) for each in self.degraded)
 
     def is_suspect(self, node_id: int) -> bool:
         """Return True if the last comparison has found that a member would be a slow leader."""
         return node_id in self._suspects
 
 
-def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
+def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Problem]:
     # A learner cannot lead, so it must not make all voters suspect.
     voters = members.keys() - set(known.conf_state.learners)
     for node_id, own in sorted(members.items()):
         others = [members[i] for i in voters - {node_id} or members.keys() - {node_id}]
         for kind, text in _of_member(own, others) if others else ():
-            yield Degradation(node_id, kind, f"{label_of(known, node_id)} {text}")
+            yield _degradation(kind, node_id, f"{label_of(known, node_id)} {text}")
     yield from _of_links(members, known)
     yield from _of_clocks(members, known)
 
 
-def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[Kind, str]]:
+def _degradation(
+    kind: ProblemKind,
+    node_id: int,
+    text: str,
+    *,
+    is_warning: bool = False,
+    other_id: int | None = None,
+) -> Problem:
+    """Return a degradation. `text` names the machine, the cause and the next step."""
+    return Problem(kind, text, is_warning, node_id, other_id, is_degradation=True)
+
+
+def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[ProblemKind, str]]:
     disks = [other.disk_seconds for other in others if other.disk_seconds is not None]
     floor = _DISK + _ITERATIONS * own.loop_seconds
     if disks and own.disk_seconds and own.disk_seconds > floor + _FACTOR * min(disks):
         times = f"{_time(own.disk_seconds)}, and {_time(min(disks))} on another member"
-        yield "disk", f"has a slow disk: a flush takes {times}. Check the disk and its other users"
+        text = f"has a slow disk: a flush takes {times}. Check the disk and its other users"
+        yield ProblemKind.DISK, text
     best = min(other.loop_seconds for other in others)
     floor = _BUSY_LOOP if own.is_busy else _STARVED_LOOP
     if own.loop_seconds > floor + _FACTOR * best:
@@ -105,16 +117,16 @@ def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[
             f"is starved: its event loop is {_time(own.loop_seconds)} late. Check the CPU and the "
             "memory of the machine, and look for blocking calls in the program"
         )
-        yield "event loop", text
+        yield ProblemKind.EVENT_LOOP, text
     if own.blocked_seconds > _BLOCKED + _FACTOR * min(other.blocked_seconds for other in others):
         text = (
             f"has a stuck state machine: one call has delayed all others for "
             f"{_time(own.blocked_seconds)}. Its log has the stack"
         )
-        yield "state machine", text
+        yield ProblemKind.STATE_MACHINE, text
 
 
-def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
+def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Problem]:
     """Blame a member if most of its links to voters are bad, and otherwise each bad link."""
     links: dict[tuple[int, int], LinkHealth] = {}
     for a, b in combinations(sorted(known.peers), 2):
@@ -137,11 +149,11 @@ def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterato
             # With loss, the last round trips of one link can all be slow by chance.
             text, is_steady = min(found, key=lambda each: each[1])
             text = f"the network of {label_of(known, node_id)} {text}"
-            yield Degradation(node_id, "network", text, is_steady)
+            yield _degradation(ProblemKind.NETWORK, node_id, text, is_warning=is_steady)
     for (a, b), (text, is_steady) in bad.items():
         if blamed.isdisjoint((a, b)):
-            names = f"{label_of(known, a)} and {label_of(known, b)}"
-            yield Degradation(a, "link", f"the link between {names} {text}", is_steady, b)
+            link_text = f"the link between {label_of(known, a)} and {label_of(known, b)} {text}"
+            yield _degradation(ProblemKind.LINK, a, link_text, is_warning=is_steady, other_id=b)
 
 
 def _best_round_trip(links: Mapping[tuple[int, int], LinkHealth], known: Membership) -> float:
@@ -166,7 +178,7 @@ def _describe(link: LinkHealth, best: float) -> tuple[str, bool]:
     return text, False
 
 
-def _of_clocks(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Degradation]:
+def _of_clocks(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Problem]:
     """Blame a member whose wall clock differs from most others. With two members, blame both."""
     for node_id, own in sorted(members.items()):
         # A round trip limits the error of the difference.
@@ -180,4 +192,4 @@ def _of_clocks(members: Mapping[int, MemberHealth], known: Membership) -> Iterat
                 f"the wall clock of {label_of(known, node_id)} differs from the others by "
                 f"{_time(seconds)}, so timers run at a wrong time while it leads: check NTP"
             )
-            yield Degradation(node_id, "clock", text, is_warning=True)
+            yield _degradation(ProblemKind.CLOCK, node_id, text, is_warning=True)

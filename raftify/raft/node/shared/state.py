@@ -20,6 +20,7 @@ from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.timeouts import timed_out
 from raftify.raft.peers import InitialRole, Membership, Peer, node_label
 from raftify.raft.storage.interface import StoreIdentity
+from raftify.raft.wire.problem import Problem
 from raftify.raft.wire.report import RunningState
 
 P = ParamSpec("P")
@@ -103,6 +104,8 @@ class NodeState:
         self.expects_proof = False
         #: What a node without a leader waits for, for messages to the user.
         self.waiting_for = ""
+        #: See `NodeReport.is_waiting_for_leader`.
+        self.is_waiting_for_leader = False
         #: The UID of another cluster to which this machine belongs, or of a predecessor that still
         #: runs. While it is set, the node does not lead.
         self.rival_uid = ""
@@ -128,8 +131,8 @@ class NodeState:
         self.program_version = b""
         #: True after a call of `quit`, while the node still runs.
         self.is_quitting = False
-        #: From `HealthMonitor`: the text and the start time of each problem, by its kind.
-        self.problems: dict[str, tuple[str, float]] = {}
+        #: From `HealthMonitor`: each current problem, and the time of the event loop at its start.
+        self.problems: dict[Problem, float] = {}
         #: Number of `leave` calls in progress. Being removed is not an error then.
         self.pending_leave_calls = 0
         #: Called at each `notify`, for observers. It must not change the state.

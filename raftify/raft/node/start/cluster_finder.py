@@ -467,11 +467,14 @@ class ClusterFinder:
                 needs_operator=True,
             )
         elif silent:
-            self._wait_for(f"a leader, and for {self._missing_answers(silent)}")
+            reason = f"a leader, and for {self._missing_answers(silent)}"
+            self._wait_for(reason, is_for_leader=True)
         else:
-            self._wait_for("a leader")
+            self._wait_for("a leader", is_for_leader=True)
 
-    def _wait_for(self, reason: str, *, needs_operator: bool = False) -> None:
+    def _wait_for(
+        self, reason: str, *, needs_operator: bool = False, is_for_leader: bool = False
+    ) -> None:
         """Set what this node waits for, and log it if it takes longer than `_LOG_DELAY`.
 
         It is a warning if it takes longer than `_LOG_INTERVAL`, or if waiting does not help.
@@ -479,6 +482,7 @@ class ClusterFinder:
         state, now = self._state, asyncio.get_running_loop().time()
         if reason != state.waiting_for:
             state.waiting_for = reason
+            state.is_waiting_for_leader = is_for_leader
             self._log_at = now + _LOG_DELAY
             self._wait_level = logging.WARNING if needs_operator else logging.INFO
         if reason and now >= self._log_at:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from dataclasses import replace
 from types import MappingProxyType
 
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.transport.connection.tls import days_left
-from raftify.raft.wire.report import Metrics, PeerMetrics, ReportedEvent
+from raftify.raft.wire.report import Metrics, PeerMetrics
 
 
 class MetricsCollector:
@@ -50,9 +51,7 @@ class MetricsCollector:
             last_quorum_contact_seconds=self.last_quorum_contact(now) if is_leader else None,
             failure=str(state.failure) if state.failure is not None else "",
             certificate_days_left=days_left(self._tls),
-            problems=tuple(
-                ReportedEvent(kind, text, now - start) for kind, (text, start) in problems
-            ),
+            problems=tuple(replace(problem, seconds=now - start) for problem, start in problems),
         )
 
     def _peers(self, now: float) -> dict[int, PeerMetrics]:

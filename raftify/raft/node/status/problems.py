@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple, Self
 
 from raftify.core.types import INVALID_ID
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.degradation import STUCK_SECONDS
 from raftify.raft.peers import label_of
-from raftify.raft.wire.report import DEGRADED, RunningState, is_problem_of_node
+from raftify.raft.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
+from raftify.raft.wire.report import RunningState
 
 #: Seconds between two checks.
 _CHECK_INTERVAL: Final = 1.0
@@ -32,6 +33,33 @@ _QUIET_SECONDS: Final = 30.0
 #: Seconds until an unchanged problem is logged again, and the factor for the next time.
 _REPEAT_SECONDS: Final = 60.0
 _REPEAT_FACTOR: Final = 10
+#: The texts of these degradations begin with the label of the member.
+_LABELED_DEGRADATIONS: Final = (ProblemKind.DISK, ProblemKind.EVENT_LOOP, ProblemKind.STATE_MACHINE)
+
+
+class _Key(NamedTuple):
+    """Identifies a problem from one check to the next, while the numbers in its text change."""
+
+    kind: ProblemKind
+    node_id: int | None
+    name: str = ""
+    is_warning: bool = False
+    is_degradation: bool = False
+
+    @classmethod
+    def of(cls, problem: Problem) -> Self:
+        # Only silent members differ by id. The id of this node changes when it joins a cluster.
+        node_id = problem.node_id if problem.kind is ProblemKind.SILENT_MEMBER else None
+        return cls(problem.kind, node_id, problem.name, problem.is_warning, problem.is_degradation)
+
+    def subject(self) -> str:
+        """Return the words for the log line at the end of the problem."""
+        if self.kind is ProblemKind.SILENT_MEMBER:
+            return f"node {self.node_id}"
+        return f"degraded {self.kind}" if self.is_degradation else self.name or self.kind
+
+
+_BLOCKED_LOOP: Final = _Key(ProblemKind.EVENT_LOOP, None)
 
 
 @dataclass(slots=True)
@@ -75,7 +103,7 @@ class HealthMonitor:
         #: The last delay of the event loop in seconds, and when it ended.
         self._delay, self._delay_end = 0.0, float("-inf")
         self._logged_delay = 0.0
-        self._reports: dict[str, _Report] = {}
+        self._reports: dict[_Key, _Report] = {}
         #: The start of the last call of the state machine whose stack was logged.
         self._logged_call: float | None = None
 
@@ -93,7 +121,7 @@ class HealthMonitor:
             # A busy machine has many delays. Only a much longer one is logged immediately.
             if delay > 2 * self._logged_delay or now - self._delay_end > _FORGET_SECONDS:
                 self._logged_delay = delay
-                self._reports.pop("event loop", None)
+                self._reports.pop(_BLOCKED_LOOP, None)
             self._delay, self._delay_end = delay, now
         is_running = state.running is RunningState.RUNNING
         if state.leader_id or not is_running:
@@ -103,22 +131,35 @@ class HealthMonitor:
         self._last_tick = now
         if now >= self._next_check:
             self._next_check = now + _CHECK_INTERVAL
-            state.problems = self._find(now)
-            self._log({kind: text for kind, (text, _) in state.problems.items()}, now)
+            self._update(self._find(now), now)
+            self._log(state.problems, now)
             self._log_stuck_call(now)
 
     def add_problems_of_state(self) -> None:
         """Add new problems of the state machine now. A rollout must not pass before the check."""
         now = self._state.loop.time() if self._state.loop else 0.0
-        for kind, text in self._problems_of_state().items():
-            self._state.problems.setdefault(kind, (text, now))
+        known = set(map(_Key.of, self._state.problems))
+        new = [(each, None) for each in self._problems_of_state() if _Key.of(each) not in known]
+        self._update([*self._state.problems.items(), *new], now)
+
+    def _update(self, found: Iterable[tuple[Problem, float | None]], now: float) -> None:
+        """Store the problems with their starts. A later one replaces one with the same key.
+
+        A problem without a start began at the first check that found it.
+        """
+        starts = {_Key.of(problem): start for problem, start in self._state.problems.items()}
+        latest = {_Key.of(problem): (problem, start) for problem, start in found}
+        self._state.problems = {
+            problem: starts.get(key, now) if start is None else start
+            for key, (problem, start) in latest.items()
+        }
 
     def _log_stuck_call(self, now: float) -> None:
         """Log the stack of a call once. Clients can read `problems`, so it is not part of them."""
         state, call = self._state, self._runner.running
         if call is None or call.start == self._logged_call:
             return
-        is_degraded = any(d[:2] == (state.node_id, "state machine") for d in self._health.degraded)
+        is_degraded = self._health.is_degraded(state.node_id, ProblemKind.STATE_MACHINE)
         if now - call.start <= (_CHECK_INTERVAL if is_degraded else STUCK_SECONDS):
             return
         self._logged_call, what = call.start, f"`{call.name}`"
@@ -134,82 +175,70 @@ class HealthMonitor:
             "%s: %s has run for %.1f s, and is at %s", state.label, what, now - call.start, stack
         )
 
-    def _find(self, now: float) -> dict[str, tuple[str, float]]:
-        """Return a description and the start of each current problem, by its kind."""
-        state, found = self._state, {}
+    def _own(self, kind: ProblemKind, text: str) -> Problem:
+        return Problem(kind, text, node_id=self._state.node_id)
+
+    def _find(self, now: float) -> Iterator[tuple[Problem, float | None]]:
+        """Yield each current problem with the time of its start, or with None if it has none."""
+        state = self._state
         if now - self._delay_end < _KEEP_SECONDS:
-            found["event loop"] = (
-                (
-                    f"the event loop was blocked for {self._delay:.1f} s, and this node sent no "
-                    "heartbeats meanwhile: the machine lacks CPU time or memory, the process was "
-                    "paused, or the program made a blocking call without asyncio.to_thread"
-                ),
-                self._delay_end - self._delay,
+            text = (
+                f"the event loop was blocked for {self._delay:.1f} s, and this node sent no "
+                "heartbeats meanwhile: the machine lacks CPU time or memory, the process was "
+                "paused, or the program made a blocking call without asyncio.to_thread"
             )
+            yield self._own(ProblemKind.EVENT_LOOP, text), self._delay_end - self._delay
         name, seconds = self._runner.current_call(now)
         if self._runner.condition.is_wrong:
-            found["state machine"] = (
-                "the state has diverged, and the node waits for a leader's snapshot",
-                self._first_seen("state machine", now),
-            )
+            text = "the state has diverged, and the node waits for a leader's snapshot"
+            yield self._own(ProblemKind.STATE_MACHINE, text), None
         elif seconds > STUCK_SECONDS:
-            found["state machine"] = (
-                (
-                    f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "
-                    "entry is applied meanwhile: look for a slow or blocking call in it"
-                ),
-                now - seconds,
+            text = (
+                f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "
+                "entry is applied meanwhile: look for a slow or blocking call in it"
             )
-        for kind, text in self._problems_of_state().items():
-            found[kind] = text, self._first_seen(kind, now)
+            yield self._own(ProblemKind.STATE_MACHINE, text), now - seconds
+        for problem in self._problems_of_state():
+            yield problem, None
         if (stalled := self._disk_stalled_for(now)) > _SLOW_CALL:
-            found["disk"] = (
-                f"a write to the log has not finished for {stalled:.0f} s: check the disk",
-                now - stalled,
-            )
-        if problem := self._quota_problem():
-            found["storage quota"] = problem, self._first_seen("storage quota", now)
+            text = f"a write to the log has not finished for {stalled:.0f} s: check the disk"
+            yield self._own(ProblemKind.DISK, text), now - stalled
+        if text := self._quota_problem():
+            yield self._own(ProblemKind.STORAGE_QUOTA, text), None
         is_running = state.running is RunningState.RUNNING
         if is_running and state.membership.is_member(state.node_id):
-            found |= self._problems_of_cluster(now)
-        for each, start in self._health.degraded.items():
-            if each.node_id == state.node_id:
-                found["warning: " * each.is_warning + DEGRADED + each.kind] = each.text, start
-        return found
+            yield from self._problems_of_cluster(now)
+        for problem, start in self._health.degraded.items():
+            if problem.node_id == state.node_id:
+                yield problem, start
 
-    def _problems_of_state(self) -> dict[str, str]:
-        found = {
-            f"program's {kind}" if is_problem_of_node(kind) else kind: text
-            for kind, text in self._runner.state_machine.problems.items()
-        }
+    def _problems_of_state(self) -> Iterator[Problem]:
+        for reported in self._runner.state_machine.problems:
+            yield replace(_accepted(reported), node_id=self._state.node_id)
         if cause := self._runner.condition.lack_of_space:
-            found["state machine"] = f"no entry is applied until there is disk space: {cause}"
+            text = f"no entry is applied until there is disk space: {cause}"
+            yield self._own(ProblemKind.STATE_MACHINE, text)
         elif damage := self._runner.condition.damage:
-            found["state machine"] = f"the state is wrong, and this node replaces it: {damage}"
-        return found
+            text = f"the state is wrong, and this node replaces it: {damage}"
+            yield self._own(ProblemKind.STATE_MACHINE, text)
 
-    def _first_seen(self, kind: str, now: float) -> float:
-        return self._state.problems.get(kind, ("", now))[1]
-
-    def _problems_of_cluster(self, now: float) -> dict[str, tuple[str, float]]:
-        state, found = self._state, dict[str, tuple[str, float]]()
+    def _problems_of_cluster(self, now: float) -> Iterator[tuple[Problem, float]]:
+        state = self._state
         if not state.is_leader and now - self._last_leader <= self._limit:
             self._known_since = {}
-            return found  # followers have no regular contact to each other
+            return  # followers have no regular contact to each other
         peers = state.membership.peers
         self._known_since = {i: self._known_since.get(i, now) for i in peers}
         if not state.is_leader:
-            return {"leader": (self._without_leader(now), self._last_leader)}
+            yield self._own(ProblemKind.LEADER, self._without_leader(now)), self._last_leader
+            return
         for node_id in peers:
             contact = self._activity.last_contact_seconds(node_id, now)
             silent = now - max(self._last_other_leader, self._known_since[node_id])
             silent = silent if contact is None else min(silent, contact)
             if node_id != state.node_id and silent > self._limit:
-                found[f"node {node_id}"] = (
-                    f"{label_of(state.membership, node_id)} has not responded for {silent:.0f} s",
-                    now - silent,
-                )
-        return found
+                text = f"{label_of(state.membership, node_id)} has not responded for {silent:.0f} s"
+                yield Problem(ProblemKind.SILENT_MEMBER, text, node_id=node_id), now - silent
 
     def _without_leader(self, now: float) -> str:
         """Describe what this node knows. It cannot tell whether the others have a leader."""
@@ -228,18 +257,37 @@ class HealthMonitor:
             "the others are down. Run `raftify-cli status`"
         )
 
-    def _log(self, found: Mapping[str, str], now: float) -> None:
+    def _log(self, problems: Iterable[Problem], now: float) -> None:
         label = self._state.label
-        for kind, text in found.items():
-            report = self._reports.setdefault(kind, _Report(now, _REPEAT_SECONDS))
+        found = {_Key.of(problem): problem for problem in problems}
+        for key, problem in found.items():
+            report = self._reports.setdefault(key, _Report(now, _REPEAT_SECONDS))
             report.last_seen = now
             if now >= report.next_time:
                 report.next_time = now + report.interval
                 report.interval *= _REPEAT_FACTOR
-                self._logger.warning("%s", text if text.startswith(label) else f"{label}: {text}")
-        for kind in self._reports.keys() - found.keys() - {"event loop"}:
-            if DEGRADED in kind and now - self._reports[kind].last_seen < _QUIET_SECONDS:
+                has_label = problem.is_degradation and problem.kind in _LABELED_DEGRADATIONS
+                self._logger.warning(
+                    "%s", problem.text if has_label else f"{label}: {problem.text}"
+                )
+        for key in [key for key in self._reports if key not in found and key != _BLOCKED_LOOP]:
+            if key.is_degradation and now - self._reports[key].last_seen < _QUIET_SECONDS:
                 continue
-            del self._reports[kind]
-            subject = kind.removeprefix("warning: ")
-            self._logger.info("%s: the problem with the %s has ended", label, subject)
+            del self._reports[key]
+            self._logger.info("%s: the problem with the %s has ended", label, key.subject())
+
+
+def _accepted(reported: object) -> Problem:
+    """Return a problem of a state machine with only the values that a state machine may set.
+
+    Readers trust the other kinds: they have no user data, and `status` derives its advice from
+    them. So such a kind becomes the name of a problem of the program. A mistake in a report must
+    not stop the node, so a value of another type becomes a problem, too.
+    """
+    if not isinstance(reported, Problem):
+        text = f"`problems` of the state machine has {reported!r:.60}: use `Problem.of_program`"
+        return Problem.of_program("attribute `problems`", text)
+    kind, text, is_warning = reported.kind, reported.text, reported.is_warning
+    if kind not in KINDS_OF_STATE_MACHINES:
+        return Problem.of_program(str(kind), text, is_warning=is_warning)
+    return Problem(ProblemKind(kind), text, is_warning, name=reported.name)

@@ -73,6 +73,7 @@ def node_report(
         address=state.address,
         state_machine=type(state.state_machine).__name__,
         waiting_for=state.waiting_for,
+        is_waiting_for_leader=state.is_waiting_for_leader,
         election_elapsed=status.election_elapsed,
         randomized_election_timeout=status.randomized_election_timeout,
         leader_address=state.leader_address,
@@ -111,8 +112,8 @@ def _measurements(context: NodeContext, now: float) -> dict[str, Any]:
         "election_timeout": context.config.election_timeout,
         "health": context.health.members.get(context.state.node_id, MemberHealth()),
         "degraded": tuple(
-            ReportedEvent("warning: " * d.is_warning + d.kind, d.text, now - start, d.node_id)
-            for d, start in context.health.degraded.items()
+            replace(problem, seconds=now - start)
+            for problem, start in context.health.degraded.items()
         ),
         "latency": {
             name: LatencyHistogram(tuple(each.counts), each.sum)

@@ -152,7 +152,8 @@ async def test_a_rollback_after_an_entry_ran_with_both_releases(
     if wrong != "memory":
         with pytest.raises(DeadlineExceeded):
             await node.raft.query(b"", stale=True, timeout=1)
-        assert "waits for a leader's snapshot" in node.runtime.state.problems["state machine"][0]
+        (problem,) = (each for each in node.runtime.state.problems if each.kind == "state machine")
+        assert "waits for a leader's snapshot" in problem.text
         assert node.runtime.report().is_diverged
     cluster.network.heal()
     assert await node.raft.query(b"") == b"ann"

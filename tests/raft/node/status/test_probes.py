@@ -17,11 +17,13 @@ from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated, until
 
 Cluster = SimulatedCluster[Tally]
+#: The member and the kind of a degradation, and whether it is a warning.
+Found = tuple[int | None, str, bool]
 
 
-async def observe(cluster: Cluster, seconds: float) -> set[tuple[int, str]]:
+async def observe(cluster: Cluster, seconds: float) -> set[Found]:
     """Write for this time. Return each degradation that any member has reported."""
-    found = set[tuple[int, str]]()
+    found = set[Found]()
     loop = asyncio.get_running_loop()
     end = loop.time() + seconds
     async with cluster.client() as client:
@@ -33,8 +35,8 @@ async def observe(cluster: Cluster, seconds: float) -> set[tuple[int, str]]:
     return found
 
 
-def degraded(node: SimulatedNode) -> set[tuple[int, str]]:
-    return {(each.number, each.kind) for each in node.runtime.report().degraded}
+def degraded(node: SimulatedNode) -> set[Found]:
+    return {(each.node_id, each.kind, each.is_warning) for each in node.runtime.report().degraded}
 
 
 def set_links(cluster: Cluster, conditions: LinkConditions, *ids: int) -> None:
@@ -52,11 +54,11 @@ def repeat(first: Callable[[], None], then: Callable[[], None], times: tuple[flo
 
 
 @pytest.mark.parametrize(
-    ("ids", "expected"), [((1, 2), (3, "warning: network")), ((2,), (2, "warning: link"))]
+    ("ids", "expected"), [((1, 2), (3, "network", True)), ((2,), (2, "link", True))]
 )
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_each_member_tells_a_slow_link_from_a_slow_network(
-    cluster: Cluster, ids: tuple[int, ...], expected: tuple[int, str]
+    cluster: Cluster, ids: tuple[int, ...], expected: Found
 ) -> None:
     """tests/robustness/chaos/gray has the other faults."""
     assert not await observe(cluster, 3)
@@ -94,7 +96,7 @@ async def test_a_slow_first_flush_needs_a_second_one(cluster: Cluster, is_stall:
     assert health.is_suspect(1)  # so no transfer prefers it
     if is_stall:
         leader.disk_latency = 0
-    assert await observe(cluster, 6) == (set() if is_stall else {(1, "disk")})
+    assert await observe(cluster, 6) == (set() if is_stall else {(1, "disk", False)})
     assert leader.leads == is_stall
 
 
@@ -110,8 +112,8 @@ async def test_lost_messages_are_attributed_to_the_network(
     else:
         set_links(cluster, LinkConditions(loss=0.3), 1, 2)
     found = await observe(cluster, 15)
-    assert (3, "network") in found
-    assert found <= {(3, "network"), (1, "link"), (2, "link")}
+    assert (3, "network", False) in found
+    assert found <= {(3, "network", False), (1, "link", False), (2, "link", False)}
     network.heal()
     await observe(cluster, 12)
     assert not await observe(cluster, 1)
@@ -154,10 +156,10 @@ def test_the_times_in_a_probe_cannot_make_the_probes_of_its_receiver_invalid() -
     assert decode_probe(message).health.links == {7: LinkHealth(1e11, 1e11, -1e11, 0)}
 
 
-@pytest.mark.parametrize(("batch", "found"), [(1, {(3, "event loop")}), (300, set())])
+@pytest.mark.parametrize(("batch", "found"), [(1, {(3, "event loop", False)}), (300, set())])
 @simulated(raft_config=FEW_HEARTBEATS, invariants=False)
 async def test_a_short_delay_of_a_member_with_many_entries_can_be_its_load(
-    cluster: Cluster, batch: int, found: set[tuple[int, str]]
+    cluster: Cluster, batch: int, found: set[Found]
 ) -> None:
     node, leader, loop = cluster.nodes[3], await cluster.leader(), asyncio.get_running_loop()
     for number in range(36):

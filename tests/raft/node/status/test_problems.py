@@ -13,6 +13,7 @@ import pytest
 
 from raftify import Peer, Peers
 from raftify.raft.node.status import problems
+from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
@@ -104,8 +105,8 @@ async def test_a_member_logs_its_own_degradation_once_and_then_its_end(
     for offset in (60, 0, 60, 0):
         cast("Any", node.runtime).wall_clock_offset = offset
         await asyncio.sleep(7)
-        kinds = [problem.kind for problem in node.raft.metrics().problems]
-        assert kinds == ["warning: degraded clock"] * bool(offset)
+        kinds = [(p.kind, p.is_warning, p.is_degradation) for p in node.raft.metrics().problems]
+        assert kinds == [("clock", True, True)] * bool(offset)
     (text,) = warnings(caplog, "")
     label = f"{node.address} (node 3)"
     assert text.startswith(f"{label}: the wall clock of {label} differs")
@@ -207,7 +208,40 @@ async def test_the_log_names_the_machine_first(
 async def test_a_program_cannot_report_in_the_name_of_the_node(cluster: SimulatedCluster) -> None:
     """A bug report keeps the texts of the node, and `status` hides some of them."""
     raft = (await cluster.leader()).raft
-    raft.state_machine().problems = dict.fromkeys(["disk", "leader", "node 1", "cache"], "private")
+    raft.state_machine().problems = [
+        Problem(ProblemKind.DISK, "private", is_degradation=True),
+        Problem(ProblemKind.SILENT_MEMBER, "private", node_id=7),
+        Problem.of_program("leader", "private"),
+        Problem.of_program("cache", "private", is_warning=True),
+    ]
     metrics = await raft.wait(5).until(lambda metrics: bool(metrics.problems))
-    kinds = {problem.kind for problem in metrics.problems}
-    assert kinds == {"program's disk", "program's leader", "program's node 1", "cache"}
+    assert {(p.kind, p.node_id, p.is_degradation) for p in metrics.problems} == {
+        ("program", 1, False)
+    }
+    found = {problem.name: problem.is_warning for problem in metrics.problems}
+    assert found == {"disk": False, "silent member": False, "leader": False, "cache": True}
+
+
+@simulated(1, logger=LOG)
+async def test_a_problem_keeps_its_start_while_its_text_changes(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, LOG.name)
+    raft = (await cluster.leader()).raft
+    for percent in (90, 95):
+        raft.state_machine().problems = [Problem.of_program("cache", f"{percent} % full")]
+        await asyncio.sleep(5)
+    (problem,) = raft.metrics().problems
+    assert problem.text == "95 % full"
+    assert 8 < (problem.seconds or 0) <= 10
+    raft.state_machine().problems = ()
+    await cluster.until(lambda: "the problem with the cache has ended" in caplog.text)
+    assert caplog.text.count("% full") == 1
+
+
+@simulated(1)
+async def test_a_problem_of_another_type_does_not_stop_the_node(cluster: SimulatedCluster) -> None:
+    raft = (await cluster.leader()).raft
+    raft.state_machine().problems = {"cache": "the cache is full"}  # type: ignore[assignment]
+    metrics = await raft.wait(5).until(lambda metrics: bool(metrics.problems))
+    assert "has 'cache': use `Problem.of_program`" in metrics.problems[0].text

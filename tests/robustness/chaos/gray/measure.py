@@ -13,7 +13,7 @@ from statistics import median_low
 
 from raftify import RaftServiceClient
 from raftify.errors import RaftifyError
-from raftify.monitoring.causes import ClusterProblem
+from raftify.raft.wire.problem import Problem
 from raftify.raft.wire.report import NodeReport
 from tests.robustness.chaos.gray.faults import Fault, Testbed
 
@@ -38,7 +38,7 @@ class Result:
     fault: Fault
     label: str
     writes: list[Write] = field(default_factory=list)
-    statuses: list[tuple[float, list[ClusterProblem]]] = field(default_factory=list)
+    statuses: list[tuple[float, list[Problem]]] = field(default_factory=list)
     leader_changes: int = 0
     still_leads: bool = False
     #: The median latency after the member was killed; None if it was not measured.
@@ -64,7 +64,7 @@ class Result:
         """Return for each settled status the line that names the member and the fault, or ""."""
         return [self._diagnosis(lines) for time, lines in self.statuses if time >= _SETTLED]
 
-    def _diagnosis(self, lines: Sequence[ClusterProblem]) -> str:
+    def _diagnosis(self, lines: Sequence[Problem]) -> str:
         texts = (line.text for line in lines if self.label in line.text)
         return next((text for text in texts if re.search(self.fault.message, text)), "")
 
@@ -105,7 +105,7 @@ async def measure(bed: Testbed, fault: Fault, *, rate: float, compare: bool = Tr
     node_id, healthy = before[name].node_id, [each for each in names if each != name]
     result = Result(fault, f"(node {node_id})")
     start = loop.time() + _BEFORE
-    statuses: list[tuple[float, list[ClusterProblem]]] = []
+    statuses: list[tuple[float, list[Problem]]] = []
 
     async def run_status() -> None:
         while True:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 from examples.support.children import Child, Children
 from raftify import RaftServiceClient, create_client
-from raftify.monitoring.causes import ClusterProblem
+from raftify.raft.wire.problem import Problem
 from raftify.testing.simulation import LinkConditions
 from tests.robustness.chaos.gray.faults import OPERATOR
 from tests.robustness.chaos.gray.packets import PacketNetwork
@@ -56,12 +56,12 @@ class Processes:
     def client(self, *addresses: str) -> RaftServiceClient:
         return create_client(addresses)
 
-    async def status(self) -> list[ClusterProblem]:
+    async def status(self) -> list[Problem]:
         _, output, errors = await self._cli.run(
             "status", ",".join(self.addresses.values()), "--json"
         )
         assert output, errors
-        return [ClusterProblem(**problem) for problem in json.loads(output)["problems"]]
+        return [Problem(**problem) for problem in json.loads(output)["problems"]]
 
     async def kill(self, name: str) -> None:
         await self._members[name].kill()

@@ -89,7 +89,7 @@ class QuietRun:
                 if report.term != term:
                     self._fail(report.term, f"there was an election for term {report.term}")
                 for each in report.degraded:
-                    self._fail((each.number, each.kind, self._phase), each.text)
+                    self._fail((each.node_id, each.kind, each.is_warning, self._phase), each.text)
                 highest = self._highest[self._phase]
                 for name, seconds in _measurements(report):
                     highest[name] = max(highest.get(name, 0), seconds)

@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify.monitoring.causes import ClusterProblem
 from raftify.monitoring.poller import ClusterPoller
+from raftify.raft.wire.problem import Problem
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from raftify.testing.simulation.network.network import Host
 from raftify.testing.simulation.network.rpc import SimulatedRemote
@@ -28,7 +28,7 @@ class Simulation:
         self.addresses = {name: node.address for name, node in self._nodes.items()}
         cluster.network.register_host(OPERATOR)
 
-    async def status(self) -> list[ClusterProblem]:
+    async def status(self) -> list[Problem]:
         def connect(address: str, _config: object) -> SimulatedRemote:
             return SimulatedRemote(self._cluster.network, Host(OPERATOR, None), address)
 
