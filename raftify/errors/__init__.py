@@ -63,8 +63,9 @@ it. docs/reference/errors.md has examples for retries.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Self
 
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import IN_TIME, short_line
 
 
@@ -73,6 +74,17 @@ class RaftifyError(Exception):
 
     #: The seconds that the message names; see `raftify.errors.timeouts`.
     _timeout: float | None = None
+    # The cause, if code of raftify reacts to it; see `raftify.errors.reasons`.
+    reason: ErrorReason | None = None
+
+    def with_reason(self, reason: ErrorReason | None) -> Self:
+        """Set `reason`, and return this error. For raftify itself.
+
+        :meta private:
+        """
+        if reason is not None:
+            self.reason = reason
+        return self
 
     def __str__(self) -> str:
         text = super().__str__()

@@ -24,6 +24,7 @@ from raftify.errors import (
     SessionExpired,
     StorageCorrupted,
 )
+from raftify.errors.reasons import ErrorReason, decode_reason, encode_reason
 from raftify.errors.text import short_line
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.wire import codec
@@ -87,17 +88,20 @@ _ERRORS: Final = {
 class Rejection(bytes):
     """The result of an entry whose caller receives an exception, usually RejectEntry.
 
-    It is bytes, so that the test tools compare it between nodes like any other result.
+    It is bytes, so that the test tools compare it between nodes like any other result. The format
+    is "Class: message", or "Class/reason: message" if the error has a reason.
     """
 
     @classmethod
     def of(cls, error: RaftifyError) -> Rejection:
         name = next(name for name, kind in _ERRORS.items() if isinstance(error, kind))
-        return cls(f"{name}: {short_line(str(error))}".encode())
+        head = f"{name}/{code}" if (code := encode_reason(error)) else name
+        return cls(f"{head}: {short_line(str(error))}".encode())
 
     def error(self) -> RaftifyError:
-        name, _, message = self.decode().partition(": ")
-        return _ERRORS[name](message)
+        head, _, message = self.decode().partition(": ")
+        name, _, code = head.partition("/")
+        return _ERRORS[name](message).with_reason(decode_reason(code))
 
 
 _INVALID: Final = Rejection.of(
@@ -114,7 +118,11 @@ _TOO_MANY: Final = Rejection.of(
 )
 #: For a request that the caller has given up, whose result was dropped, or that a persistent state
 #: machine applied earlier.
-NO_RESULT: Final = Rejection.of(OutcomeUnknown("the result of the request is no longer stored"))
+NO_RESULT: Final = Rejection.of(
+    OutcomeUnknown("the result of the request is no longer stored").with_reason(
+        ErrorReason.RESULT_DROPPED
+    )
+)
 
 
 def with_owner(entry: bytes, owner: bytes) -> bytes:

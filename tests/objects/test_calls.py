@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 
 from raftify import CommandFailed, RejectEntry, UnsupportedCommand
-from raftify.errors import ConfigError
+from raftify.errors import ConfigError, OutcomeUnknown
+from raftify.objects.leader import sessions
+from raftify.raft.sessions import OPEN_ENTRY
 from tests.support.states import (
     Bank,
     Members,
@@ -47,6 +50,33 @@ async def test_exceptions_reach_the_caller_and_change_nothing(members: Members) 
         await client.read(lambda bank: bank.accounts)
     assert await client.call(Bank.transfer, "ann", "bob", 1) == 2
     assert await client.read(Bank.balance, "bob") == 1
+
+
+@replicated(Bank, 1)
+async def test_the_caller_learns_that_a_command_has_run_if_its_result_was_dropped(
+    members: Members,
+) -> None:
+    client = SimulatedClient(Bank, members.cluster)
+    send, attempts = client.client.request, list[bytes]()
+
+    async def lose_the_first_response(request: bytes, timeout: float | None) -> bytes:
+        if request != OPEN_ENTRY:
+            attempts.append(request)
+        response = await send(request, timeout=timeout)
+        if len(attempts) == 1:
+            raise OutcomeUnknown("the response was lost")
+        return response
+
+    with (
+        patch.object(client.client, "request", lose_the_first_response),
+        patch.multiple(sessions, _SMALL_RESULT_BYTES=0, MAX_SESSION_BYTES=0),
+    ):
+        client._connect(client.client)
+        with pytest.raises(OutcomeUnknown, match="has run") as raised:
+            await client.call(Bank.deposit, "ann")
+    assert "once or never" not in str(raised.value)
+    assert len(attempts) == 2
+    assert await client.read(Bank.balance, "ann") == 1
 
 
 @replicated(Bank, 1)

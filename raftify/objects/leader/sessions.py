@@ -22,6 +22,7 @@ from raftify.errors import (
     SessionExpired,
     UnsupportedCommand,
 )
+from raftify.errors.reasons import ErrorReason
 from raftify.objects.store.records import SESSIONS, Changes, Reader, after_prefix
 
 #: Seconds of elapsed time after which an unused session expires.
@@ -66,7 +67,8 @@ class Refusal(IntEnum):
 
     def error(self) -> RaftifyError:
         kind, message = _ERRORS[self]
-        return kind(message)
+        reason = ErrorReason.RESULT_DROPPED if self is Refusal.NO_RESULT else None
+        return kind(message).with_reason(reason)
 
 
 _ERRORS: Final[dict[Refusal, tuple[type[RaftifyError], str]]] = {

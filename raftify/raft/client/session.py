@@ -20,15 +20,15 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.errors.arguments import seconds
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import has_used_timeout, name_timeout, without_timeout
 from raftify.raft.client.payloads import payload
-from raftify.raft.sessions import NO_RESULT, OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import AbstractLogEntry
 
 #: Seconds before the first repetition of a request, and before later ones at most.
 _FIRST_DELAY: Final = 0.01
 _MAX_DELAY: Final = 0.5
-_NO_RESULT: Final = str(NO_RESULT.error())
 
 
 class Session:
@@ -153,7 +153,7 @@ class Session:
             except (RejectEntry, SessionExpired):
                 raise
             except (OutcomeUnknown, Rejected) as error:
-                if str(error) == _NO_RESULT:
+                if error.reason is ErrorReason.RESULT_DROPPED:
                     raise  # each further attempt would get this answer, too
                 last_error = error  # a rejection says nothing about the earlier attempts
                 attempts += isinstance(error, OutcomeUnknown)

@@ -26,6 +26,7 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import MalformedMessage, NodeRemoved, NotLeader, PeerRejected, RaftifyError
+from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.errors.text import short_line
 from raftify.errors.timeouts import without_timeout
 from raftify.raft.wire import eraftpb_pb2 as epb
@@ -358,31 +359,31 @@ def error_to_wire(error: BaseException) -> pb.Error:
         return pb.Error(kind=RaftifyError.__name__, message="internal error; see the node's log")
     kind = next(c for c in type(error).__mro__ if _ERROR_CLASSES.get(c.__name__) is c)
     text = short_line(without_timeout(error))
+    wire = pb.Error(kind=kind.__name__, message=text, reason=encode_reason(error))
     if isinstance(error, NotLeader):
-        return pb.Error(
-            kind=kind.__name__,
-            message=text,
-            leader_id=error.leader_id,
-            leader_address=error.leader_address,
-        )
-    acked_by_quorum = isinstance(error, NodeRemoved) and error.acked_by_quorum
-    proof = error.proof if isinstance(error, PeerRejected) else ""
-    return pb.Error(kind=kind.__name__, message=text, acked_by_quorum=acked_by_quorum, proof=proof)
+        wire.leader_id = error.leader_id
+        wire.leader_address = error.leader_address
+    if isinstance(error, NodeRemoved):
+        wire.acked_by_quorum = error.acked_by_quorum
+    if isinstance(error, PeerRejected):
+        wire.proof = error.proof
+    return wire
 
 
 def error_from_wire(wire: pb.Error) -> RaftifyError:
     """Convert an error. A class unknown to this version becomes a RaftifyError."""
     kind, text = _ERROR_CLASSES.get(wire.kind), short_line(wire.message)
     if kind is None:
-        return RaftifyError(short_line(f"{wire.kind}: {text}") if wire.kind else text)
-    if issubclass(kind, NotLeader):
-        return kind(text, leader_id=wire.leader_id, leader_address=short_line(wire.leader_address))
-    error = kind(text)
+        error = RaftifyError(short_line(f"{wire.kind}: {text}") if wire.kind else text)
+    elif issubclass(kind, NotLeader):
+        error = kind(text, leader_id=wire.leader_id, leader_address=short_line(wire.leader_address))
+    else:
+        error = kind(text)
     if isinstance(error, NodeRemoved):
         error.acked_by_quorum = wire.acked_by_quorum
     if isinstance(error, PeerRejected) and wire.proof:
         error.proof = wire.proof
-    return error
+    return error.with_reason(decode_reason(wire.reason))
 
 
 def encode_error(error: BaseException) -> bytes:

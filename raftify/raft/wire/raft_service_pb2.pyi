@@ -248,20 +248,22 @@ class StoreIdentity(_message.Message):
     def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., store_id: _Optional[str] = ...) -> None: ...
 
 class Error(_message.Message):
-    __slots__ = ("kind", "message", "leader_id", "leader_address", "acked_by_quorum", "proof")
+    __slots__ = ("kind", "message", "leader_id", "leader_address", "acked_by_quorum", "proof", "reason")
     KIND_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     ACKED_BY_QUORUM_FIELD_NUMBER: _ClassVar[int]
     PROOF_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     kind: str
     message: str
     leader_id: int
     leader_address: str
     acked_by_quorum: bool
     proof: str
-    def __init__(self, kind: _Optional[str] = ..., message: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., acked_by_quorum: bool = ..., proof: _Optional[str] = ...) -> None: ...
+    reason: str
+    def __init__(self, kind: _Optional[str] = ..., message: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., acked_by_quorum: bool = ..., proof: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class ProposeRequest(_message.Message):
     __slots__ = ("data", "timeout_ms")

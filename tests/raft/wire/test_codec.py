@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import inspect
 from dataclasses import replace
 from typing import Any
@@ -25,6 +26,7 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import MalformedMessage, NotLeader, ProposalDropped, RaftifyError
+from raftify.errors.reasons import ErrorReason
 from raftify.raft.wire import codec, framing
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
@@ -256,7 +258,22 @@ class TestErrors:
     @pytest.mark.parametrize("kind", ERROR_CLASSES)
     def test_each_class_is_preserved(self, kind: type[RaftifyError]) -> None:
         decoded = codec.decode_error(codec.encode_error(kind("why")))
-        assert (type(decoded), str(decoded)) == (kind, "why")
+        assert (type(decoded), str(decoded), decoded.reason) == (kind, "why", None)
+
+    @pytest.mark.parametrize("reason", ErrorReason)
+    def test_each_class_keeps_its_reason(self, reason: ErrorReason) -> None:
+        for kind in ERROR_CLASSES:
+            error = copy.copy(kind("why").with_reason(reason))
+            assert codec.decode_error(codec.encode_error(error)).reason is reason
+
+    def test_an_unknown_reason_is_left_out(self) -> None:
+        decoded = codec.error_from_wire(pb.Error(kind="NoLeader", reason="of the future"))
+        assert (type(decoded), decoded.reason) == (errors.NoLeader, None)
+
+    @pytest.mark.parametrize("value", [5, "result dropped"])
+    def test_an_attribute_of_the_program_is_no_reason(self, value: object) -> None:
+        own_class = type("OwnError", (ProposalDropped,), {"reason": value})
+        assert codec.error_to_wire(own_class("why")).reason == ""
 
     def test_not_leader_keeps_the_leader(self) -> None:
         error = NotLeader(leader_id=2**63, leader_address="[::1]:1")

@@ -6,7 +6,7 @@ import asyncio
 from contextlib import suppress
 
 from raftify.errors import OutcomeUnknown, RaftifyError
-from raftify.raft.sessions import NO_RESULT
+from raftify.errors.reasons import ErrorReason
 from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
@@ -56,7 +56,7 @@ class SessionClient(WorkloadClient):
         try:
             result = await self._session.propose(data, timeout=random.choice([0.3, 2.0, 5.0]))
         except RaftifyError as error:
-            if str(error) == str(NO_RESULT.error()):
+            if error.reason is ErrorReason.RESULT_DROPPED:
                 context.fail(f"the small result of {operation} was dropped while its call waited")
             self._record_error(call, error)
         else:

@@ -1,0 +1,41 @@
+"""The codes with which raftify tells apart errors of one class.
+
+A message is for people, and any release can change it. So code never compares or searches a
+message. Code that reacts to one cause checks the class of the error, or its `reason`::
+
+    raise OutcomeUnknown("...").with_reason(ErrorReason.RESULT_DROPPED)
+
+    if error.reason is ErrorReason.RESULT_DROPPED: ...
+
+The reason travels with the error to other nodes and to clients. Add a reason only if some code
+reacts to it. The reasons are not a part of the public API.
+"""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class ErrorReason(StrEnum):
+    """The cause of an error. Other releases receive the values, so a value never changes."""
+
+    #: OutcomeUnknown: the request of a session has run, but the cluster no longer has its result.
+    RESULT_DROPPED = "result dropped"
+    #: The node runs the coordination service, and the request is for another state machine.
+    COORDINATION_SERVICE = "coordination service"
+    #: PeerUnreachable: the server accepted the connection, and closed it during the TLS handshake.
+    CLOSED_IN_TLS_HANDSHAKE = "closed in TLS handshake"
+
+
+def encode_reason(error: BaseException) -> str:
+    """Return the code of the error's reason, or "" if the error has none.
+
+    An exception class of a program can use the name `reason` for any value. That is not sent.
+    """
+    reason = getattr(error, "reason", None)
+    return reason.value if isinstance(reason, ErrorReason) else ""
+
+
+def decode_reason(code: str) -> ErrorReason | None:
+    """Return the reason with this code. Return None for "", and for a code of a later release."""
+    return next((reason for reason in ErrorReason if reason == code), None)
