@@ -8,6 +8,7 @@ from typing import Final
 from raftify.coordination.store import protocol
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.errors import PermissionDenied, RejectEntry, UnsupportedCommand
+from raftify.errors.reasons import ErrorReason
 from raftify.raft.api.raft import Raft
 from raftify.raft.service import Caller
 
@@ -28,7 +29,9 @@ class SettingsService:
         try:
             protocol.decode_request(data, protocol.SETTINGS)  # another entry stops all members
         except RejectEntry:
-            raise UnsupportedCommand(_OTHER_PROGRAM) from None
+            raise UnsupportedCommand(_OTHER_PROGRAM).with_reason(
+                ErrorReason.COORDINATION_SERVICE
+            ) from None
         if not caller.is_administrator:
             raise PermissionDenied("only an administrator can change the quota")
         return await self._raft.leadership(self._raft.metrics().term).append(data, use_reserve=True)

@@ -22,6 +22,7 @@ from raftify.errors import (
     RejectEntry,
     UnsupportedCommand,
 )
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import printable
 from raftify.objects.store.pages import (
     MAX_PAGE_RECORDS,
@@ -81,7 +82,7 @@ def needs_state_class() -> Iterator[None]:
     try:
         yield
     except (QueryFailed, RejectEntry, UnsupportedCommand) as error:
-        if "the coordination service" in str(error):
+        if error.reason is ErrorReason.COORDINATION_SERVICE:
             raise type(error)(f"{need}, but this cluster runs the coordination service") from error
         raise type(error)(f"{error} ({need})") from error
 

@@ -18,6 +18,7 @@ from raftify import errors
 from raftify.coordination.store import operations
 from raftify.coordination.store.operations import RevisionCompacted, Txn
 from raftify.coordination.store.state import Coordination
+from raftify.errors.reasons import ErrorReason
 from raftify.messagepack import measure
 
 #: The version of the requests, of their effects, and of snapshots; see decision 31.
@@ -153,7 +154,7 @@ def decode_request(data: bytes, methods: Mapping[bytes, StoreMethod]) -> tuple[s
         raise errors.RejectEntry(
             f"version {VERSION} of the coordination service has no request {key[:60]!r}: check the "
             "addresses, and upgrade the members before their clients"
-        )
+        ).with_reason(ErrorReason.COORDINATION_SERVICE)
     if (arguments := method.decode_arguments(encoded)) is None:
         raise errors.RejectEntry(
             f"the arguments of {method.name} are invalid, too deep or too many"

@@ -577,7 +577,7 @@ class RaftServiceClient(MembershipChanges):
         try:
             result = await self._on_leader(request, timeout, repeatable=repeatable)
         except DeadlineExceeded as error:
-            if not repeatable or what in str(error):  # the leader's own message
+            if not repeatable:
                 raise
             named = DeadlineExceeded(f"{what}: {without_timeout(error)}")
             raise name_timeout(named, timeout) from error

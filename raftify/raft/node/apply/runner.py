@@ -26,6 +26,7 @@ from raftify.errors import (
     StorageError,
     StorageFull,
 )
+from raftify.errors.reasons import decode_reason, encode_reason
 from raftify.raft.node.apply.condition import StateCondition
 from raftify.raft.node.shared.state import StateMachineCall
 from raftify.raft.sessions import (
@@ -549,7 +550,7 @@ class StateMachineRunner:
             return QueryFailed(f"{name} returned {type(result).__name__}, not bytes")
         failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
         failure.__cause__ = result
-        return failure
+        return failure.with_reason(decode_reason(encode_reason(result)))
 
     async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: bytes) -> T:
         """Call `method` on the thread, and hold the lock until it has returned.

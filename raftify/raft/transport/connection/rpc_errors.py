@@ -23,6 +23,7 @@ from raftify.errors import (
     RaftifyError,
     TransportError,
 )
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import short_line
 from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import SecretTls
@@ -223,7 +224,6 @@ _NAME: Final = re.compile(
 _NO_TLS: Final = re.compile(r"WRONG_VERSION_NUMBER|HTTP_REQUEST")
 _HANDSHAKE: Final = re.compile(r"(?:ssl|tls) handshake failed.*", re.IGNORECASE)
 _CLOSED: Final = re.compile(r"socket closed|connection reset|broken pipe|EOF", re.IGNORECASE)
-_DURING_HANDSHAKE: Final = "during the TLS handshake"
 #: gRPC's texts for network errors, and their meaning for an operator.
 _CAUSES: Final = (
     (
@@ -300,9 +300,9 @@ def classify_connection_error(
         return CertificateRejected(f"the TLS handshake with {where} failed: {handshake[0]}")
     if _CLOSED.search(details):
         return PeerUnreachable(
-            f"cannot connect to {where}: it closed the connection {_DURING_HANDSHAKE}; "
+            f"cannot connect to {where}: it closed the connection during the TLS handshake; "
             f"{_certificate_hint(tls)} ({details})"
-        )
+        ).with_reason(ErrorReason.CLOSED_IN_TLS_HANDSHAKE)
     return _unreachable(where, details)
 
 
@@ -321,7 +321,8 @@ def _unreachable(where: str, details: str) -> PeerUnreachable:
 
 def is_tls_failure(failure: TransportError) -> bool:
     """Return True if a server accepted the connection and TLS failed."""
-    return isinstance(failure, CertificateRejected) or _DURING_HANDSHAKE in str(failure)
+    was_closed_early = failure.reason is ErrorReason.CLOSED_IN_TLS_HANDSHAKE
+    return was_closed_early or isinstance(failure, CertificateRejected)
 
 
 def _certificate_hint(tls: TlsConfig) -> str:
