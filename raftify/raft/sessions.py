@@ -24,7 +24,16 @@ from raftify.errors import (
     SessionExpired,
     StorageCorrupted,
 )
-from raftify.errors.reasons import ErrorReason, decode_reason, encode_reason
+from raftify.errors.reasons import decode_reason, encode_reason
+from raftify.errors.sessions import (
+    EXPIRY_INTERVAL,
+    MAX_SESSION_BYTES,
+    MAX_TOTAL_BYTES,
+    SESSION_TTL,
+    result_dropped,
+    session_expired,
+    too_many_sessions,
+)
 from raftify.errors.text import short_line
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.wire import codec
@@ -58,10 +67,6 @@ LEADER_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 0, 0)
 RESERVE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 1, 0)
 
 # These limits are not settings, because they must be equal on all members.
-#: Seconds of elapsed time after which an unused session expires.
-SESSION_TTL: Final = 600
-#: Seconds between two searches for expired sessions.
-EXPIRY_INTERVAL: Final = 60
 #: The highest distance between the number of a request and the session's lowest pending number.
 _MAX_PENDING: Final = 65_536
 #: A request takes one slot until it is confirmed. A slot has at most 320 bytes of memory, with a
@@ -69,9 +74,7 @@ _MAX_PENDING: Final = 65_536
 _MAX_SLOTS: Final = 262_144
 _SESSION_SLOTS: Final = 4
 _SMALL_RESULT_BYTES: Final = 128
-#: Limits for the other results, of one session and of all. Each counts with the overhead.
-_MAX_SESSION_BYTES: Final = 8 << 20
-_MAX_TOTAL_BYTES: Final = 64 << 20
+#: The bytes that each large result counts beside its data.
 _RESULT_OVERHEAD: Final = 256
 #: So many new sessions of an owner are removed only after its used ones. Otherwise concurrent
 #: registrations would remove each other before their first request.
@@ -107,22 +110,11 @@ class Rejection(bytes):
 _INVALID: Final = Rejection.of(
     RejectEntry(f"entries that begin with {SESSION_PREFIX!r} are reserved for sessions")
 )
-_EXPIRED: Final = Rejection.of(
-    SessionExpired(
-        "the session expired before the request was repeated. The first attempt may have taken "
-        "effect: read the state before you make the request again"
-    )
-)
-_TOO_MANY: Final = Rejection.of(
-    Overloaded("the cluster stores too many sessions or unconfirmed results; retry more slowly")
-)
+_EXPIRED: Final = Rejection.of(session_expired())
+_TOO_MANY: Final = Rejection.of(too_many_sessions())
 #: For a request that the caller has given up, whose result was dropped, or that a persistent state
 #: machine applied earlier.
-NO_RESULT: Final = Rejection.of(
-    OutcomeUnknown("the result of the request is no longer stored").with_reason(
-        ErrorReason.RESULT_DROPPED
-    )
-)
+NO_RESULT: Final = Rejection.of(result_dropped())
 
 
 def with_owner(entry: bytes, owner: bytes) -> bytes:
@@ -326,8 +318,8 @@ class SessionTable:
     def _free_bytes(self, session: _Session, size: int) -> bool:
         """Drop the owner's oldest large results until `size` bytes fit. Else return False."""
         owner = session.owner
-        share = (_MAX_TOTAL_BYTES - self._large_bytes + owner.large_bytes) // 2
-        if size > share or session.large_bytes + size > _MAX_SESSION_BYTES:
+        share = (MAX_TOTAL_BYTES - self._large_bytes + owner.large_bytes) // 2
+        if size > share or session.large_bytes + size > MAX_SESSION_BYTES:
             return False
         while owner.large_bytes + size > share:
             oldest, number = next(iter(owner.large))

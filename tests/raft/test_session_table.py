@@ -69,7 +69,13 @@ def after(seconds: int) -> bytes:
 
 def limit(patch: pytest.MonkeyPatch, **limits: int) -> None:
     for name, value in limits.items():
-        patch.setattr(sessions, f"_{name.upper()}", value)
+        is_shared = hasattr(sessions, name.upper())
+        patch.setattr(sessions, name.upper() if is_shared else f"_{name.upper()}", value)
+
+
+def test_the_mark_of_a_dropped_result_is_a_small_result() -> None:
+    """The mark replaces a large result, and the table does not count its bytes."""
+    assert len(NO_RESULT) <= sessions._SMALL_RESULT_BYTES
 
 
 def test_another_caller_cannot_read_confirm_use_or_keep_a_session() -> None:

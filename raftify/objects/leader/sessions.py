@@ -6,8 +6,10 @@ stored either, so the requests can run again.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum
+from functools import partial
 from hashlib import blake2b
 from itertools import chain, islice
 from typing import Final
@@ -15,28 +17,26 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 from raftify.errors import (
-    OutcomeUnknown,
-    Overloaded,
     QuotaExceeded,
     RaftifyError,
-    SessionExpired,
     UnsupportedCommand,
 )
-from raftify.errors.reasons import ErrorReason
+from raftify.errors.sessions import (
+    EXPIRY_INTERVAL,
+    MAX_SESSION_BYTES,
+    MAX_TOTAL_BYTES,
+    SESSION_TTL,
+    result_dropped,
+    session_expired,
+    too_many_sessions,
+)
 from raftify.objects.store.records import SESSIONS, Changes, Reader, after_prefix
 
-#: Seconds of elapsed time after which an unused session expires.
-SESSION_TTL: Final = 600
-#: Seconds between two searches for expired sessions.
-_SEARCH_INTERVAL: Final = 60
 #: The number of sessions that one entry examines, so that a search delays no command.
 _SEARCH_STEP: Final = 64
 #: The highest number of a request. The next one is stored, and must fit into 64 bits.
 MAX_NUMBER: Final = 2**64 - 2
 MAX_SESSIONS: Final = 65_536
-#: Above these sizes of the stored results, of one session and of all, large results are dropped.
-MAX_SESSION_BYTES: Final = 8 << 20
-MAX_TOTAL_BYTES: Final = 64 << 20
 _SMALL_RESULT_BYTES: Final = 256
 #: The limit for all results, with the small ones. A session can have twice `MAX_SESSION_BYTES`.
 MAX_STORED_BYTES: Final = 96 << 20
@@ -66,37 +66,21 @@ class Refusal(IntEnum):
     QUOTA = 4
 
     def error(self) -> RaftifyError:
-        kind, message = _ERRORS[self]
-        reason = ErrorReason.RESULT_DROPPED if self is Refusal.NO_RESULT else None
-        return kind(message).with_reason(reason)
+        return _ERRORS[self]()
 
 
-_ERRORS: Final[dict[Refusal, tuple[type[RaftifyError], str]]] = {
-    Refusal.INVALID: (
+_ERRORS: Final[dict[Refusal, Callable[[], RaftifyError]]] = {
+    Refusal.INVALID: partial(
         UnsupportedCommand,
         "this cluster replicates a State class: send its commands with Node or Client",
     ),
-    Refusal.EXPIRED: (
-        SessionExpired,
-        (
-            "the session expired before the command was repeated. The first attempt may have taken "
-            "effect: read the state before you call it again"
-        ),
-    ),
-    Refusal.NO_RESULT: (
-        OutcomeUnknown,
-        "the command has run, but its response was lost, and its result is no longer stored",
-    ),
-    Refusal.TOO_MANY: (
-        Overloaded,
-        "the cluster stores too many sessions or unconfirmed results; retry more slowly",
-    ),
-    Refusal.QUOTA: (
+    Refusal.EXPIRED: session_expired,
+    Refusal.NO_RESULT: result_dropped,
+    Refusal.TOO_MANY: too_many_sessions,
+    Refusal.QUOTA: partial(
         QuotaExceeded,
-        (
-            "the command would exceed the storage quota, so it had no effect. Commands that do not "
-            "enlarge the data still work: delete records, or see the cause in `raftify-cli status`"
-        ),
+        "the command would exceed the storage quota, so it had no effect. Commands that do not "
+        "enlarge the data still work: delete records, or see the cause in `raftify-cli status`",
     ),
 }
 
@@ -306,7 +290,7 @@ class Sessions:
         if len(found) > _SEARCH_STEP:
             totals.search_key = found.pop()[0]
         else:
-            totals.search_key, totals.search_at = _SESSION, self._elapsed + _SEARCH_INTERVAL
+            totals.search_key, totals.search_at = _SESSION, self._elapsed + EXPIRY_INTERVAL
         for name, session in self._not_in_batch(found):
             if session.last_used < self._elapsed - SESSION_TTL:
                 self._delete(name, session)

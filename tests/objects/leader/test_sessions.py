@@ -8,9 +8,10 @@ import pytest
 from msgspec import msgpack
 
 from raftify import State, command
+from raftify.errors.sessions import SESSION_TTL
 from raftify.objects.leader import sessions
 from raftify.objects.leader.executor import Executor, ExecutorJob, Request
-from raftify.objects.leader.sessions import SESSION_TTL, Refusal
+from raftify.objects.leader.sessions import Refusal
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store.records import SESSIONS
 from raftify.objects.store.replica import Replica

@@ -71,7 +71,7 @@ async def test_a_lost_response_leads_to_the_first_result(
 async def test_the_repetitions_end_if_the_result_was_dropped(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sessions, "_MAX_SESSION_BYTES", 0)
+    monkeypatch.setattr(sessions, "MAX_SESSION_BYTES", 0)
     node, client = await cluster.leader(), cluster.client()
     results = list[bytes]()
 
@@ -81,7 +81,7 @@ async def test_the_repetitions_end_if_the_result_was_dropped(
             raise OutcomeUnknown("lost")
         return results[-1]
 
-    with pytest.raises(OutcomeUnknown, match=r"^the result of the request is no longer stored"):
+    with pytest.raises(OutcomeUnknown, match=r"^the request has run, but"):
         await Session(lose_the_response, 60).propose(b"a" * 200)
     assert (results[1:], tally(node).counts.total()) == ([b"a" * 200 + b":1"], 1)
 

@@ -108,8 +108,8 @@ def commands(random: Random) -> None:
     sessions,
     _MAX_PENDING=5,
     _MAX_SLOTS=32,
-    _MAX_SESSION_BYTES=2000,
-    _MAX_TOTAL_BYTES=4000,
+    MAX_SESSION_BYTES=2000,
+    MAX_TOTAL_BYTES=4000,
     _NEW_SESSIONS=1,
 )
 def session_table(random: Random) -> None:

@@ -29,10 +29,10 @@ import zlib
 from collections.abc import Sequence
 from typing import Final
 
+from raftify.errors.sessions import EXPIRY_INTERVAL
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.sessions import (
     CLOCK_ENTRY,
-    EXPIRY_INTERVAL,
     MICROSECONDS,
     REQUEST,
     SESSION_PREFIX,
