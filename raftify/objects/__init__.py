@@ -9,5 +9,6 @@ The leader runs a command once, and the log contains the records that it changed
     leader/    executes the requests of all callers, and appends their changes to the log
     watch/     the recent changes of a member, and `Change`
 
-The modules of this folder are the API: `Node`, `Client`, and their reads.
+`prefixes.py` marks the requests that are not plain calls. The other modules of this folder are the
+API: `Node`, `Client`, and their reads.
 """

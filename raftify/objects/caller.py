@@ -14,11 +14,12 @@ from raftify.errors import ConfigError, LocalApplyPending, NodeStopped, RaftifyE
 from raftify.errors.arguments import check_bool, check_int, seconds
 from raftify.errors.timeouts import name_timeout
 from raftify.objects.jobs.idempotency import key_header
+from raftify.objects.prefixes import POSITION_QUERY
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State
 from raftify.objects.state.table import K, Table, TableKey
 from raftify.objects.watch.change import Change, watched_keys
-from raftify.objects.watch.history import POSITION_QUERY, WatchRequest, WatchUpdate
+from raftify.objects.watch.history import WatchRequest, WatchUpdate
 from raftify.objects.watch.remote import decode_update, follow_cluster
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient

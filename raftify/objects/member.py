@@ -18,20 +18,20 @@ from raftify.errors import ConfigError, NodeStopped, QueryFailed, RaftifyError, 
 from raftify.errors.timeouts import timed_out
 from raftify.objects.caller import R, S, StateCaller
 from raftify.objects.jobs.effect_runs import EffectRuns
-from raftify.objects.jobs.operation import OPERATE_PREFIX, checked_step, report_jobs
+from raftify.objects.jobs.operation import checked_step, report_jobs
 from raftify.objects.leader.executor import MAX_ENTRY_BYTES
 from raftify.objects.leader.pipeline import Pipeline
-from raftify.objects.leader.shapes import ACCEPT_PREFIX
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
+from raftify.objects.prefixes import ACCEPT_PREFIX, OPERATE_PREFIX, PAGE_PREFIX, POSITION_QUERY
 from raftify.objects.reads import Reads
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import run_function, run_query
-from raftify.objects.store.pages import PAGE_PREFIX, answer_page_query
+from raftify.objects.store.pages import answer_page_query
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import split_call
-from raftify.objects.watch.history import POSITION_QUERY, ChangeHistory, WatchRequest, WatchUpdate
+from raftify.objects.watch.history import ChangeHistory, WatchRequest, WatchUpdate
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.service import Caller

@@ -30,6 +30,7 @@ from msgspec import Struct, msgpack
 
 from raftify.errors import CommandFailed, ConfigError, KeyReused, OutcomeUnknown, UnsupportedCommand
 from raftify.errors.arguments import text
+from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, CommandOutcome, run_command
@@ -37,8 +38,6 @@ from raftify.objects.store.jobs import TIME
 from raftify.objects.store.records import FRAMEWORK, Changes, Reader, after_prefix
 from raftify.objects.values.methods import encode_failure, essential_call
 
-#: Begins a call with a key. No MessagePack value, and so no other call, begins with 0xC1.
-KEY_PREFIX: Final = b"\xc1"
 #: Seconds of elapsed time for which a key is stored.
 KEY_SECONDS: Final = 24 * 3600.0
 _MAX_KEY_BYTES: Final = 255
@@ -95,9 +94,11 @@ def key_header(key: object) -> bytes:
 
 def split_key(data: bytes) -> tuple[bytes, bytes]:
     """Return the key, which is empty if there is none, and the call."""
-    if len(data) < 2 or not data.startswith(KEY_PREFIX):
+    start = len(KEY_PREFIX) + 1
+    if len(data) < start or not data.startswith(KEY_PREFIX):
         return b"", data
-    return data[2 : 2 + data[1]], data[2 + data[1] :]
+    end = start + data[start - 1]
+    return data[start:end], data[end:]
 
 
 def run_with_key(

@@ -28,6 +28,7 @@ from msgspec import MsgspecError, msgpack
 
 from raftify.errors import PermissionDenied, RaftifyError, Rejected
 from raftify.objects.jobs.steps import Operate
+from raftify.objects.prefixes import OPERATE_PREFIX
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.effects import EFFECTS
 from raftify.objects.store.jobs import MAX_NAME_BYTES, Jobs
@@ -37,8 +38,6 @@ from raftify.raft.api.raft import Raft
 from raftify.raft.service import Caller
 from raftify.raft.wire.problem import Problem, ProblemKind
 
-#: Begins the request of an operator. An encoded `Operate` follows.
-OPERATE_PREFIX: Final = b"\xc1jobs"
 #: A job is late if it has been due for these seconds, and has not started.
 _LATE_SECONDS: Final = 5.0
 #: The count of late jobs stops at this number, because each one costs a read.

@@ -37,10 +37,11 @@ from typing import Final
 from msgspec import Struct, msgpack
 
 from raftify.errors import CommandFailed, MalformedMessage
-from raftify.objects.jobs.idempotency import KEY_PREFIX, run_with_key
+from raftify.objects.jobs.idempotency import run_with_key
 from raftify.objects.jobs.steps import Claim, StepTransaction, decode_step
 from raftify.objects.leader.sessions import MAX_NUMBER, Refusal, Sessions
 from raftify.objects.leader.shapes import shape_changes
+from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.overlay import Overlay
@@ -335,7 +336,7 @@ class Executor:
 
     def _transact(self, draft: _Draft, request: Request, call: bytes) -> bytes | None:
         """Run a command. Return its result, or None if the quota refuses its changes."""
-        run = run_with_key if call[:1] == KEY_PREFIX else run_command
+        run = run_with_key if call.startswith(KEY_PREFIX) else run_command
         outcome = run(self._definition, draft.view, call, draft.context(request))
         if outcome.growth > 0 and draft.size + outcome.size > draft.job.available_bytes:
             return None

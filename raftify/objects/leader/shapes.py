@@ -42,6 +42,7 @@ from raftify.errors import (
     UnsupportedCommand,
 )
 from raftify.errors.text import short_line
+from raftify.objects.prefixes import ACCEPT_PREFIX
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.overlay import Overlay
 from raftify.objects.store.records import (
@@ -61,8 +62,6 @@ from raftify.raft.api.service_calls import Leadership
 from raftify.raft.service import Caller
 from raftify.raft.wire.problem import Problem, ProblemKind
 
-#: Begins the request of an operator. "?" or "!" and the name of a shape follow.
-ACCEPT_PREFIX: Final = b"accept-shape "
 #: Seconds between two checks of the members' shapes by a leader that cannot execute.
 _CHECK_INTERVAL: Final = 0.02
 #: Seconds between two checks whether the stored shape has dicts that become tables.

@@ -16,11 +16,10 @@ from typing import Annotated, Final
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
 from raftify.errors import QueryFailed
+from raftify.objects.prefixes import PAGE_PREFIX
 from raftify.objects.store.jobs import Jobs, Period
 from raftify.objects.store.records import COUNT, SHAPE, Reader, after_prefix, field_prefix
 
-#: Begins the query and its response. No MessagePack value, and so no call, begins with 0xC1.
-PAGE_PREFIX: Final = b"\xc1records"
 MAX_PAGE_RECORDS: Final = 1000
 #: A page takes no further record above this size.
 _PAGE_BYTES: Final = 1 << 18

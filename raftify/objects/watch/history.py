@@ -56,8 +56,6 @@ from raftify.objects.store.records import (
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 
-#: The query for `ChangeHistory.position`. No call begins with this byte.
-POSITION_QUERY: Final = b"\xc1position"
 #: Above this size in bytes, the history drops its oldest quarter.
 MAX_BYTES = 16 << 20
 #: The memory of an entry in addition to its encoded transactions.

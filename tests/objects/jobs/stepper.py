@@ -17,6 +17,7 @@ from raftify.objects.jobs.steps import (
     StepTransaction,
     decode_claimed,
 )
+from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.transaction import CommandOutcome, run_command, run_function
@@ -79,7 +80,7 @@ class Stepper:
         return method.decode_result(self.send(key_header(key) + call if key else call))
 
     def send(self, data: bytes) -> bytes:
-        run = run_with_key if data.startswith(b"\xc1") else run_command
+        run = run_with_key if data.startswith(KEY_PREFIX) else run_command
         definition = definition_of(self.kind)
         return self._store(run(definition, self.records.reader(), data, self.context()))
 

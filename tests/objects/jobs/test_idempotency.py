@@ -15,6 +15,7 @@ from raftify.errors import CommandFailed, ConfigError, KeyReused, OutcomeUnknown
 from raftify.objects.jobs.idempotency import KEY_SECONDS, key_header
 from raftify.objects.leader.executor import Executor, ExecutorJob, Request
 from raftify.objects.leader.sessions import Refusal
+from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store.memory import MemoryRecords
 from raftify.objects.values.methods import is_failure
@@ -162,7 +163,11 @@ def test_forged_bytes_fail_alone() -> None:
     call = definition_of(Orders).commands["order"].encode_call(([Item("x")], {1}, {"a": 1}), {})
     header, note = key_header("k"), b"\x92\xa4note\x81\xa5value"
     forged = [(header + call)[:end] for end in range(1, len(header + call))]
-    forged += [header + header + call, b"\xc1\xff" + call, header + note + b"\x91" * 5000 + b"\0"]
+    forged += [
+        header + header + call,
+        KEY_PREFIX + b"\xff" + call,
+        header + note + b"\x91" * 5000 + b"\0",
+    ]
     forged += [header + note + value for value in (b"\xd4\x7f\0", b"\x81\x80\0", b"\xa1\xff")]
     assert all(is_failure(leader.send(data)) for data in forged)
     assert not leader.stored(b"")

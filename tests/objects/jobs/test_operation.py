@@ -13,8 +13,9 @@ from msgspec import msgpack
 
 from raftify import EffectFailure, State, command, context, effect
 from raftify.errors import Rejected
-from raftify.objects.jobs.operation import OPERATE_PREFIX, operate_request
+from raftify.objects.jobs.operation import operate_request
 from raftify.objects.jobs.steps import Claim, EndEffect, Operate
+from raftify.objects.prefixes import OPERATE_PREFIX
 from raftify.objects.store.jobs import JobRecord, Jobs, JobState, decode_job
 from raftify.objects.store.memory import MemoryRecords
 from raftify.objects.store.records import Changes

@@ -24,10 +24,10 @@ from raftify.coordination.member import run_member
 from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.state import Coordination
-from raftify.objects.jobs.operation import OPERATE_PREFIX
 from raftify.objects.leader.shapes import accept_request
-from raftify.objects.store.pages import PAGE_PREFIX, PageRequest
-from raftify.objects.watch.history import POSITION_QUERY, WatchRequest
+from raftify.objects.prefixes import OPERATE_PREFIX, PAGE_PREFIX, POSITION_QUERY
+from raftify.objects.store.pages import PageRequest
+from raftify.objects.watch.history import WatchRequest
 from raftify.raft.peers import Peer
 from raftify.raft.transport.incoming.budget.accounts import ClientBudget
 from raftify.raft.transport.interface import VerifiedCaller

@@ -18,10 +18,10 @@ from msgspec import Meta, msgpack
 
 from raftify import EffectFailure, State, Table, command, context, effect, errors, query
 from raftify.cli.objects.entries import EntryTexts
-from raftify.objects.jobs.idempotency import KEY_PREFIX
 from raftify.objects.jobs.steps import Claim, EndEffect, Operate, RunTimer
 from raftify.objects.leader import sessions
 from raftify.objects.leader.executor import Executor, ExecutorJob, Request
+from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store.jobs import Jobs, decode_job
 from raftify.objects.store.replica import Replica

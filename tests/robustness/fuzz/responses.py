@@ -24,7 +24,8 @@ from raftify.coordination.primitives.maps import JsonCodec
 from raftify.coordination.store import protocol
 from raftify.coordination.store.state import Coordination
 from raftify.monitoring.cluster_status import Observations
-from raftify.objects.store.pages import PAGE_PREFIX, answer_page_query
+from raftify.objects.prefixes import PAGE_PREFIX
+from raftify.objects.store.pages import answer_page_query
 from raftify.objects.store.records import ChangeEntry
 from raftify.objects.values.methods import encode_failure
 from raftify.objects.watch.change import Change

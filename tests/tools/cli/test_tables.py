@@ -14,8 +14,9 @@ from msgspec import msgpack
 
 from raftify import Config, Node, QueryFailed, State, Table, command
 from raftify.cli.main import main
+from raftify.objects.prefixes import PAGE_PREFIX
 from raftify.objects.store.memory import MemoryRecords
-from raftify.objects.store.pages import PAGE_PREFIX, PageRequest, RecordPage, answer_page_query
+from raftify.objects.store.pages import PageRequest, RecordPage, answer_page_query
 from raftify.objects.store.records import SESSIONS, Changes
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address

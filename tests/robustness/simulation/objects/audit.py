@@ -14,9 +14,9 @@ from typing import Any, cast
 from msgspec import msgpack
 
 from raftify.errors import CommandFailed
-from raftify.objects.jobs.idempotency import KEY_PREFIX
 from raftify.objects.leader.executor import Batch, Executor, ExecutorJob, Request
 from raftify.objects.leader.sessions import Refusal
+from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.overlay import Overlay

@@ -1,0 +1,23 @@
+"""The prefixes with which a member tells the requests of raftify from the calls of a class.
+
+A call of a command or a query is a MessagePack array. No MessagePack value begins with the byte
+0xC1, so each prefix begins with that byte. No prefix is the beginning of another one, or of the
+header of a `Session`. So the order in which a member checks the prefixes does not matter.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+#: Begins a call with an idempotency key, after the header of the session. One byte with the length
+#: of the key, the key and the call follow.
+KEY_PREFIX: Final = b"\xc1k"
+#: Begins an operator's request to retry, drop or resume jobs. An encoded `Operate` follows.
+OPERATE_PREFIX: Final = b"\xc1jobs"
+#: Begins an operator's request to accept a shape. "?" or "!" and the name of the shape follow.
+ACCEPT_PREFIX: Final = b"\xc1accept"
+#: Begins the query for a page of records, and its response. A `PageRequest` or a `RecordPage`
+#: follows.
+PAGE_PREFIX: Final = b"\xc1records"
+#: The complete query for `ChangeHistory.position`.
+POSITION_QUERY: Final = b"\xc1position"
