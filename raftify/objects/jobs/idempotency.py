@@ -1,6 +1,6 @@
 """Calls with an idempotency key. The key and the result are records of the call's transaction.
 
-A session recognizes only the repetitions of its own client. But a browser can send a payment again,
+A session recognizes only the repetitions of one client. But a browser can send a payment again,
 to another process. So a caller can pass a key. The transaction of the first call stores the key
 with a hash of the call and with the result.
 

@@ -1,7 +1,7 @@
 """Overlay: uncommitted changes on top of the records.
 
 A command must see the changes of earlier commands before the store has them, and a scan must see
-the changes of its own command. An overlay keeps such changes in memory, and merges them with the
+the changes of the same command. An overlay keeps such changes in memory, and merges them with the
 records of the `Reader` below it. It never writes to that reader.
 
 A change is a new value, a deleted key, or a deleted range. A range is stored only as its two

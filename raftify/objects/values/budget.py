@@ -1,8 +1,23 @@
 """Limits the work and the memory for decoding the arguments of one call.
 
-One byte can become an object with many fields. Python hashes numbers without a secret, so a caller
-can choose keys for which building a set or a dict takes quadratic time. That code holds the GIL,
-and no time limit stops it.
+A caller chooses the bytes of its arguments, and small bytes can cause much work. One byte can
+become an object with many default fields. A few bytes can be a `Decimal` with a huge exponent. And
+Python hashes numbers without a secret, so a caller can choose keys for which building a set or a
+dict takes quadratic time. Such C code holds the GIL, so no time limit stops it.
+
+So the arguments of one call get an `ArgumentBudget`. `check_bytes` scans the MessagePack data
+before any object is built. The forms then find the budget in `BUDGET`, and spend from it for each
+default that they fill in, and before they build a set or a dict.
+
+Keys cost the square of their number, like the time in the worst case. For example, one call can
+have one set of 10,000 integers, or 100 sets of 1,000. A set of only `str` or `bytes` has no such
+cost, because their hashes have a secret.
+
+Invariants:
+
+- A limit is checked before the work that it limits. `OverBudget` then refuses the whole call.
+- Records, results and the arguments of jobs have no budget. The program has created them, and a
+  refusal would make them unreadable.
 """
 
 from __future__ import annotations
@@ -18,14 +33,17 @@ from msgspec import msgpack
 from raftify.messagepack import measure
 from raftify.objects.values.scalars import Extension
 
-#: Smaller arguments are not counted, because they cannot cause much work.
+#: Arguments up to this size cannot cause much work, so their bytes are not scanned. They need a
+#: budget only if they can contain a `Decimal`.
 FREE_BYTES: Final = 2048
-#: Each item, each entry of a dict, and each field counts as one value.
+#: The number of values in one call. Each item, each entry of a dict, and each field counts as one.
 MAX_VALUES: Final = 250_000
-#: For keys that are not `str` or `bytes`. Also keys with different hashes can be chosen so that
-#: they compete for the same slots. The squares of the sizes add up, like the time.
+#: The square of this number is the budget for sets and dicts with other keys than `str` and
+#: `bytes`. A check for equal hashes is not sufficient, because keys with different hashes can also
+#: be chosen so that they compete for the same slots.
 MAX_KEYS: Final = 10_000
-#: Arithmetic on larger numbers holds the GIL for long.
+#: The limits for the size of an `int` or a `Decimal`, and for the exponent of a `Decimal`.
+#: Arithmetic on larger numbers holds the GIL for a long time.
 MAX_NUMBER_BYTES: Final = 2048
 MAX_EXPONENT: Final = 5000
 
@@ -37,7 +55,7 @@ class OverBudget(Exception):
 
 
 class ArgumentBudget:
-    """What the arguments of one call can still use."""
+    """What the arguments of one call can still use. Each method raises OverBudget at a limit."""
 
     def __init__(self) -> None:
         self._values, self._squares = MAX_VALUES, MAX_KEYS**2
@@ -55,10 +73,14 @@ class ArgumentBudget:
             return
         self._spend_square(len(keys))
         hashes = [*map(hash, keys)]
-        if len({*map(hex, hashes)}) < len(keys):  # texts, because their hash has a secret
+        # Look for equal hashes. Compare them as texts, because a set of these numbers could itself
+        # be slow.
+        if len({*map(hex, hashes)}) < len(keys):
             hash_at = hashes.__getitem__
             for _, group in groupby(sorted(range(len(keys)), key=hash_at), hash_at):
-                # Some are normal, such as -1 and -2. Comparing nested sets can be quadratic, too.
+                # Some equal hashes are normal, such as those of -1 and -2. Python must compare such
+                # keys, which can be quadratic for nested sets. So they cost the square of their
+                # bytes.
                 if len(positions := [*group]) > 1:
                     self._spend_square(len(msgpack.encode([plain[at] for at in positions])))
 
@@ -89,5 +111,5 @@ class ArgumentBudget:
         self._check_squares(found.int_key_squares)
 
 
-#: It is set while arguments are decoded. Records and results have no budget.
+#: The budget of the call whose arguments are being decoded, or None.
 BUDGET: Final = ContextVar[ArgumentBudget | None]("raftify budget", default=None)

@@ -1,7 +1,7 @@
 """Method: encodes the calls, results and exceptions of one command, query or effect.
 
 The caller and the member are different processes, and can have different releases. Each side builds
-a `Method` from the hints of its own function. A call is a MessagePack array of the name and a map
+a `Method` from the hints of its function. A call is a MessagePack array of the name and a map
 of the arguments. For example, `deposit("a", 5)` is ["deposit", {"account": "a", "amount": 5}]. The
 arguments have names, so a release can add a parameter with a default.
 
