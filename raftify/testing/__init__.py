@@ -18,6 +18,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from raftify.testing.errors import CheckFailed
     from raftify.testing.memory_network import MemoryNetwork, MemoryRemote, MemoryTransport
     from raftify.testing.objects.clock import Clock, RecordedEffect
     from raftify.testing.objects.cluster import MemoryCluster
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
     )
 
 _MODULES = {
+    "CheckFailed": "errors",
     "Clock": "objects.clock",
     "CrashSafeStorageSuite": "suites.storage",
     "DurableStorageSuite": "suites.storage",
@@ -43,6 +45,7 @@ _MODULES = {
     "check": "objects.runner",
 }
 __all__ = [
+    "CheckFailed",
     "Clock",
     "CrashSafeStorageSuite",
     "DurableStorageSuite",

@@ -28,7 +28,6 @@ from raftify.testing.history.models import Effect, FifoQueue, KeyValue, Model
 from raftify.testing.history.recorder import Call, Recorder
 from raftify.testing.history.session_checks import (
     Anomaly,
-    CheckFailed,
     applied_once,
     assert_no_anomalies,
     monotonic_reads,
@@ -41,7 +40,6 @@ from raftify.testing.history.session_checks import (
 __all__ = [
     "Anomaly",
     "Call",
-    "CheckFailed",
     "CheckResult",
     "Effect",
     "FifoQueue",

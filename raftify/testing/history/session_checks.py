@@ -15,6 +15,7 @@ from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from raftify.testing.errors import CheckFailed
 from raftify.testing.history.history import Operation, Outcome, check_hashable, validate_operations
 
 _APPLIED_ONCE = "applied once"
@@ -198,10 +199,6 @@ def no_failed_writes_applied(
         for operation in validate_operations(history)
         if operation.outcome is Outcome.FAILED and identity(operation) in applied_ids
     ]
-
-
-class CheckFailed(AssertionError):
-    """A history violates a guarantee."""
 
 
 @dataclass(frozen=True)

@@ -15,7 +15,7 @@ from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import S
 from raftify.objects.state.transaction import run_function
 from raftify.objects.values.methods import Method, describe_error
-from raftify.testing.history.session_checks import CheckFailed
+from raftify.testing.errors import CheckFailed
 from raftify.testing.objects.arguments import (
     ArgumentGenerator,
     Arguments,

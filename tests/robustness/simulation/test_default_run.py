@@ -14,6 +14,7 @@ import pytest
 
 from raftify.errors import ConfigError
 from raftify.raft.state_machine import AbstractStateMachine
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection import (
     Actor,
     RunContext,
@@ -30,7 +31,6 @@ from raftify.testing.fault_injection.runner import summary
 from raftify.testing.history.history import History, Operation, Outcome
 from raftify.testing.history.linearizability import Inconclusive, NotLinearizable, Verdict, check
 from raftify.testing.history.models import KeyValue
-from raftify.testing.history.session_checks import CheckFailed
 from raftify.testing.simulation import InvariantFailure
 from raftify.testing.simulation.node import SimulatedNode
 from tests.robustness.simulation import full_run

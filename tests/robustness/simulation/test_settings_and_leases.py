@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 
 from raftify.raft.config import Config
+from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import RunConfig, draw_node_config, draw_run_config
 from raftify.testing.fault_injection.kv_store import KeyValueWorkload, Store
 from raftify.testing.history.linearizability import NotLinearizable
-from raftify.testing.history.session_checks import CheckFailed
 from raftify.testing.simulation import SimulatedCluster, simulate
 from tests.robustness.simulation.full_run import ALL_FAULTS, lease_safe_faults, run_seed
 from tests.robustness.simulation.helpers import context_of

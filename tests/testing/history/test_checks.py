@@ -7,10 +7,10 @@ from random import Random
 
 import pytest
 
+from raftify.testing import CheckFailed
 from raftify.testing.history import KeyValue, Operation
 from raftify.testing.history.session_checks import (
     Anomaly,
-    CheckFailed,
     applied_once,
     assert_no_anomalies,
     monotonic_reads,

@@ -25,8 +25,7 @@ from raftify.objects.state.context import context
 from raftify.objects.state.effects import EffectFailure, effect
 from raftify.objects.state.state import State, command, query
 from raftify.objects.state.table import Table
-from raftify.testing import check
-from raftify.testing.history.session_checks import CheckFailed
+from raftify.testing import CheckFailed, check
 
 UserId = NewType("UserId", int)
 

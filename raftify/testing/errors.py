@@ -1,0 +1,11 @@
+"""The exception that the checks of `raftify.testing` share."""
+
+from __future__ import annotations
+
+
+class CheckFailed(AssertionError):
+    """A check has found a violation. The message says how to see it.
+
+    `raftify.testing.check` raises it with the calls that show a bug of a `State` class.
+    `raftify.testing.history` raises it with the operations that violate a guarantee.
+    """
