@@ -36,6 +36,8 @@ def _owner_of(caller: Caller) -> bytes:
 class Service(Protocol):
     """Answers requests, queries and streams beside the state machine; see `Raft.serve`.
 
+    Provisional: a minor release can change this class.
+
     The methods run on the node's event loop, and must not block it. They receive any bytes that a
     client sends. The caller receives an exception of `raftify.errors` with its class. Any other
     exception fails only this call. It is logged at most once in ten seconds for each class.

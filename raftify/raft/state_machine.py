@@ -241,6 +241,8 @@ class StreamingStateMachine(AbstractStateMachine):
 class PersistentStateMachine(StreamingStateMachine):
     """A state machine that keeps a large state in its own files, and writes them without syncs.
 
+    Provisional: a minor release can change this class.
+
     The node uses the files again only after a clean stop, and then it replays no entry. After a
     crash, or if they belong to another log, it builds the state from its snapshot and its log. A
     state machine whose files survive a crash can implement `applied_index` instead.

@@ -15,6 +15,7 @@ from pkgutil import resolve_name
 
 import pytest
 
+from tests.lint.public_names import PUBLIC
 from tests.support.syntax import nodes_of, tree_of
 
 PACKAGE = Path(__file__).resolve().parents[2] / "raftify"
@@ -126,11 +127,8 @@ def test_imports_lead_to_lower_layers(folder: str, graphs: dict[str, dict[str, s
 @pytest.mark.parametrize("folder", ["coordination", "objects"])
 def test_the_upper_layers_use_only_public_names_of_the_raft_layer(folder: str) -> None:
     """They import each name from its own module, because the package `raftify` is above them."""
-    listed = Path(__file__).with_name("public_names.txt").read_text().split("\n\n")
     public = [
-        getattr(import_module(module), name)
-        for module, *names in map(str.split, listed)
-        for name in names
+        getattr(import_module(module), name) for module, names in PUBLIC.items() for name in names
     ]
     imports = all_imports()
     used = {name for path in imports if path.is_relative_to(folder) for name in imports[path]}

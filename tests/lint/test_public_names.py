@@ -8,15 +8,11 @@ from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
 
+from tests.lint.public_names import PROVISIONAL, PUBLIC, STABLE
+
 ROOT = Path(__file__).resolve().parents[2]
-#: Each paragraph of the file has the name of a module, and then its public names.
-PUBLIC = {
-    module: set(names)
-    for module, *names in map(
-        str.split, Path(__file__).with_name("public_names.txt").read_text().split("\n\n")
-    )
-}
 FROM_IMPORT = re.compile(r"\bfrom (raftify[\w.]*) import (\([^)]*\)|[\w, ]+)")
+MODULE_ROW = re.compile(r"(?m)^\| \[(raftify[\w.]*)\]")
 IMPORT = re.compile(r"(?m)^\s*import (raftify[\w.]*)")
 
 
@@ -40,9 +36,34 @@ def test_the_modules_export_the_listed_names() -> None:
     assert {module: exported(module) for module in PUBLIC} == PUBLIC
 
 
-def test_the_api_reference_has_the_public_modules() -> None:
+def test_the_api_reference_has_the_stable_and_the_provisional_names() -> None:
     page = (ROOT / "docs/reference/api.md").read_text()
-    assert set(re.findall(r"(?m)^\| \[(raftify[\w.]*)\]", page)) == PUBLIC.keys()
+    stable, provisional = page.split("## Provisional names")
+    assert set(MODULE_ROW.findall(stable)) == STABLE.keys()
+    assert set(MODULE_ROW.findall(provisional)) == PROVISIONAL.keys() - STABLE.keys()
+    assert {name for name in PROVISIONAL["raftify"] if f"`{name}`" not in provisional} == set()
+
+
+def is_marked(value: object) -> bool:
+    return "Provisional: a minor release can change this" in (value.__doc__ or "")
+
+
+def marked_names(module: str) -> Iterator[str]:
+    """Yield the names and the methods that a docstring calls provisional."""
+    found = import_module(module)
+    for name in PUBLIC[module]:
+        value = getattr(found, name)
+        if is_marked(found) or is_marked(value):
+            yield name
+        elif inspect.isclass(value):
+            members = inspect.getmembers(value, inspect.isfunction)
+            yield from (f"{name}.{member}" for member, method in members if is_marked(method))
+
+
+def test_the_docstrings_say_which_names_are_provisional() -> None:
+    """Users read docstrings in their editor. `raftify.blocking` copies those of `raftify`."""
+    marked = {module: set(marked_names(module)) for module in PUBLIC.keys() - {"raftify.blocking"}}
+    assert {module: names for module, names in marked.items() if names} == PROVISIONAL
 
 
 def test_pages_and_examples_import_only_public_names() -> None:

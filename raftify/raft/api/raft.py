@@ -870,6 +870,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
     def services(self) -> GrpcRouter:
         """Return the object that serves further gRPC methods on this node's client port.
 
+        Provisional: a minor release can change this method.
+
         Raises:
             ConfigError: the node was not started, or has another transport than gRPC.
         """

@@ -16,7 +16,10 @@ from raftify.raft.sessions import LEADER_HEADER, RESERVE_HEADER
 
 
 class Leadership:
-    """This node as the leader of one term; see `Raft.leadership`. Use it on the event loop."""
+    """This node as the leader of one term; see `Raft.leadership`. Use it on the event loop.
+
+    Provisional: a minor release can change this class.
+    """
 
     def __init__(self, node: RaftNode[Any], term: int) -> None:
         self._node = node
@@ -102,6 +105,8 @@ class ServiceCalls:
     def serve(self, service: Service, *, queries: bool = True) -> None:
         """Let `service` answer `request`, `query` and the streams of clients on this node.
 
+        Provisional: a minor release can change this method.
+
         Call it on each member, before or directly after its start. Calls that arrive in the first
         second after the start wait for the service.
 
@@ -122,6 +127,8 @@ class ServiceCalls:
 
     async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
         """Send `data` to the leader's `Service`; return its result. `data` is not appended.
+
+        Provisional: a minor release can change this method.
 
         A follower forwards the request like a proposal, and waits until it has applied all entries
         that the leader had applied with the result.
@@ -157,6 +164,8 @@ class ServiceCalls:
 
     def leadership(self, term: int) -> Leadership:
         """Return the calls that only the leader of `term` can make, for `on_leader_change`.
+
+        Provisional: a minor release can change this method.
 
         Raises:
             ConfigError: `term` is not a term.

@@ -217,6 +217,8 @@ class RaftServiceClient(MembershipChanges):
     async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
         """Send `data` to the leader's `Service`; return its result. `data` is not appended.
 
+        Provisional: a minor release can change this method.
+
         It needs the role for `propose`, and is repeated in the same cases.
 
         Raises:
@@ -230,6 +232,8 @@ class RaftServiceClient(MembershipChanges):
 
     def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
         """Iterate over the messages of `Service.stream` on any member. Read-only clients may do so.
+
+        Provisional: a minor release can change this method.
 
         The member sends a message only when the iteration asks for it. It closes the stream after
         30 s without such a step. Nothing is repeated: after an error, open a new stream with

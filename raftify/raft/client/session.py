@@ -72,6 +72,8 @@ class Session:
     def split(request: bytes) -> tuple[int, int, int, bytes] | None:
         """Return the parts of what a session has sent, or None for other bytes.
 
+        Provisional: a minor release can change this method.
+
         They are the session's id, the number of the request, the lowest number whose result the
         caller still needs, and the data. The id 0 asks for a new session, whose id is the response,
         in 8 bytes. The response to an unknown id is SessionExpired.

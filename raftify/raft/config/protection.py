@@ -1,5 +1,7 @@
 """Decides how a node or client is protected, and refuses an open port outside loopback.
 
+Provisional: a minor release can change this module.
+
 A class that starts a node or a client uses these functions for its `secret` and `insecure`.
 """
 

@@ -1,5 +1,7 @@
 """Further gRPC services on the client port of a node, such as the etcd API.
 
+Provisional: a minor release can change this module.
+
 `Raft.services` returns the `GrpcRouter`, whose `serve` adds methods. They have the TLS settings,
 roles and limits of the node. `serve_gateway` opens an HTTP port for the same methods, and
 `run_stream` calls one of them from another process.

@@ -1,5 +1,7 @@
 """Randomized fault-injection runs: one seed determines a cluster, its clients and all faults.
 
+Provisional: a minor release can change this module.
+
     from raftify.testing.fault_injection import run_seed
 
     report = run_seed(seed=7)

@@ -1,5 +1,7 @@
 """Linearizability checking of client histories.
 
+Provisional: a minor release can change this module.
+
 `Recorder` records the operations of clients as a `History`. `check` decides whether the history is
 linearizable with respect to a `Model`. `save_html` visualizes the result.
 Functions such as `monotonic_reads` check weaker guarantees.

@@ -1,5 +1,7 @@
 """Invariants of Raft that are checked after every step of a simulated cluster.
 
+Provisional: a minor release can change this module.
+
 Each invariant is an observer of the simulation. Its docstring states the property and the source.
 `AllInvariants` checks all of them. A violation ends the simulation with an `InvariantFailure`.
 """

@@ -1,4 +1,7 @@
-"""Deterministic simulation of a cluster in virtual time. See docs/testing/simulation.md."""
+"""Deterministic simulation of a cluster in virtual time. See docs/testing/simulation.md.
+
+Provisional: a minor release can change this module.
+"""
 
 from raftify.testing.simulation.cluster import (
     SimulatedCluster,
