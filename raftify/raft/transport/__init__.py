@@ -1,8 +1,9 @@
 """Communication between nodes and with clients.
 
 `interface.py` is the contract with the node, and `grpc_transport.py` implements it. `outgoing/`
-makes calls and `incoming/` answers them, by the rules of `protocol/` and over a `connection/`.
-`services.py` lets a program add its own gRPC methods.
+makes calls, and `incoming/` answers them. Both follow the rules in `protocol/`, and use the
+channels and certificates of `connection/`. `services.py` lets a program add gRPC methods to the
+port of its node, and `http_listener.py` opens the HTTP ports.
 """
 
 from __future__ import annotations

@@ -1,4 +1,28 @@
-"""`GrpcTransport`: the default transport."""
+"""GrpcTransport: the default transport. It owns the gRPC servers and the connections of a node.
+
+Raft sends messages without waiting, and one slow peer or one large snapshot must not delay the
+heartbeats to other peers. So each peer has a `PeerStream` with a separate queue and connection, and
+`SnapshotSender` sends snapshots on further connections. `connect` opens a connection for calls,
+such as forwarded proposals.
+
+For incoming calls there is one server on the client port, and optionally a second one on the peer
+port, which clients cannot fill with connections. Both share one `ClientBudget`. Before a server
+binds its port, `resolve_own_address` tests the address, because gRPC does not report why binding
+fails. If the host name is unknown, the start waits and logs warnings: a name server can learn the
+name of a new machine after its program has started.
+
+For example, `update_peers` reports a new address for node 3. The old stream gets
+`Config.request_timeout` to send its queue in the background, and a new stream takes all further
+messages. If node 3 connects to this node, the stream to node 3 learns of it, and can reconnect
+without its remaining delay.
+
+Invariants:
+
+- A transport is started once. There is at most one current stream for each peer.
+- `send` never waits. It drops a message to a node that `update_peers` has not named.
+- No port outside loopback is opened without TLS, a secret, or `insecure=True`.
+- `stop` first closes the outgoing connections, and then the servers.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +104,9 @@ class GrpcTransport(Transport):
         self._service: PeerService | None = None
         self._streams: dict[int, PeerStream] = {}
         self._snapshots: SnapshotSender | None = None
+        #: The open connections from `connect`, which `stop` closes.
         self._remotes: set[GrpcRemoteNode] = set()
+        #: The tasks that close the streams to removed peers and to old addresses.
         self._retiring: set[asyncio.Task[None]] = set()
         self._stopped = False
         self._expiry = (
@@ -99,7 +125,7 @@ class GrpcTransport(Transport):
 
     @property
     def services(self) -> GrpcRouter | None:
-        """The further methods of the client port; None before `start`."""
+        """The router for further gRPC methods on the client port; None before `start`."""
         servicer = self._listeners[0].servicer
         return servicer.services if servicer else None
 
@@ -206,6 +232,7 @@ class GrpcTransport(Transport):
         self._budget.close()
 
     def _retire(self, stream: PeerStream) -> None:
+        """Close `stream` in the background, after it has sent its queue or timed out."""
         closing = asyncio.get_running_loop().create_task(
             stream.close(grace=self._config.request_timeout), name="raftify-retire-peer"
         )
@@ -226,6 +253,7 @@ class _Listener:
         self._server: grpc.aio.Server | None = None
         #: gRPC uses this object at each TLS handshake, but does not keep a reference to it.
         self._credentials: grpc.ServerCredentials | None = None
+        #: gRPC's internal tasks for this server; see `_leak_server`.
         self._serving: set[asyncio.Task[object]] = set()
         self.servicer: RaftServicer | None = None
         self.port = 0
@@ -234,7 +262,8 @@ class _Listener:
         self, service: PeerService, budget: ClientBudget, on_contact: Callable[[int], None]
     ) -> None:
         addresses = await self._wait_for_own_address()
-        check_protected(self._config, addresses)  # even `localhost` can have another address
+        # Check the resolved addresses, because even `localhost` can refer to a public address.
+        check_protected(self._config, addresses)
         self.servicer = RaftServicer(
             service, budget, self._logger, on_contact, is_peer_port=self._is_peer_port
         )
@@ -346,6 +375,7 @@ async def resolve_own_address(address: str) -> list[str]:
             host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
         )
     except (OSError, ValueError) as error:
+        # An unknown host name can become known later, so the caller tries again.
         if isinstance(error, socket.gaierror) and _HOST_NAME.fullmatch(host):
             raise
         raise ConfigError(f"cannot listen on {address}: {error}") from error
@@ -358,7 +388,7 @@ async def resolve_own_address(address: str) -> list[str]:
     for family, kind, protocol, _, where in found:
         try:
             with socket.socket(family, kind, protocol) as probe:
-                if sys.platform != "win32":  # there, it would allow a port that is in use
+                if sys.platform != "win32":  # on Windows, the option allows a port that is in use
                     probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 probe.bind(where)
         except OSError as error:

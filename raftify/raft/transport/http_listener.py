@@ -1,4 +1,14 @@
-"""The sockets and limits of an HTTP port. It needs the extra `http`."""
+"""The sockets and limits of an HTTP port. It needs the extra `http`.
+
+The console, the routes for monitoring and the gateway of the etcd API use aiohttp. The server of
+asyncio can neither limit its connections nor reload certificates. So this module accepts the
+connections itself, runs each TLS handshake with the current certificates, and passes the connection
+to aiohttp.
+
+At the limit, `listen` closes each new connection, so the clients of a gateway keep their streams.
+`serve_app` closes the oldest connection instead. For example, a program holds 128 idle connections
+to the monitoring port. A liveness probe still gets an answer, so the node is not restarted.
+"""
 
 from __future__ import annotations
 
@@ -20,17 +30,21 @@ from raftify.raft.peers import Address
 from raftify.raft.transport.connection.tls import server_context
 from raftify.raft.transport.grpc_transport import resolve_own_address
 
-#: Seconds, as for gRPC.
+#: Seconds for a TLS handshake. The gRPC port uses the same time.
 _HANDSHAKE_TIMEOUT: Final = 10.0
+#: Seconds in which running requests can finish at the end, and of the pause after a failed accept.
 _GRACE: Final = 0.5
-#: Callers of `serve_app` must not use up the files of the process.
+#: The limit for the connections of `serve_app`, so that its clients cannot use up the file
+#: descriptors of the process.
 _MAX_CONNECTIONS: Final = 128
+#: Seconds after which `serve_app` closes an idle connection.
 _IDLE_SECONDS: Final = 10.0
 
 
 def server_options(*, idle_seconds: float) -> dict[str, Any]:
     """Return arguments for aiohttp's `Server` or `AppRunner`."""
-    # aiohttp logs a traceback for each invalid request.
+    # aiohttp logs a traceback for each invalid request, so any client could fill the log. This
+    # logger is silent, unless the program has set its level.
     logger = logging.getLogger("raftify.http")
     logger.setLevel(logger.level or logging.CRITICAL)
     return {
@@ -48,9 +62,9 @@ async def listen(
 ) -> AsyncIterator[None]:
     """Serve at most `limit` connections inside the block. Raises ConfigError or AddressInUse.
 
-    At the limit, it closes a new connection, or with `evict` the oldest one.
+    At the limit, a new connection is closed. With `evict`, the oldest one is closed instead.
     """
-    if sys.platform == "win32" and isinstance(tls, SecretTls):  # see `server_context`
+    if sys.platform == "win32" and isinstance(tls, SecretTls):  # `tls._pipe_with` needs /dev/fd
         raise ConfigError(
             f"on Windows, the port {address} cannot use the secret: use the files of "
             "`raftify-cli certs issue`"
@@ -74,7 +88,8 @@ async def listen(
 @asynccontextmanager
 async def serve_app(app: web.Application, address: Address) -> AsyncIterator[None]:
     """Serve `app` without TLS inside the block. Raises as `listen` does."""
-    # aiohttp would read and discard a body. Many small chunks then block the event loop.
+    # Without `lingering_time=0`, aiohttp reads and discards the body of a request that the handler
+    # has not read. A body of many small chunks then blocks the event loop.
     runner = web.AppRunner(app, lingering_time=0, **server_options(idle_seconds=_IDLE_SECONDS))
     await runner.setup()
     assert runner.server is not None
@@ -102,7 +117,7 @@ async def _close(server: web.Server) -> None:
 async def _accept(
     listener: socket.socket, server: web.Server, tls: TlsConfig | None, limit: int, *, evict: bool
 ) -> None:
-    """Accept connections. The server of asyncio can neither limit them nor reload certificates."""
+    """Accept connections until the task is cancelled. Running TLS handshakes count for `limit`."""
     loop, handshakes = asyncio.get_running_loop(), set[asyncio.Task[None]]()
 
     async def connect(client: socket.socket) -> None:

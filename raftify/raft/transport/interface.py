@@ -2,6 +2,12 @@
 
 `Transport` is implemented by gRPC, by the in-process network for tests, and by the simulation. A
 transport delivers messages and snapshots and has no other knowledge of Raft.
+
+The node calls `Transport` to send, and the transport calls the node's `PeerService` for all that
+arrives. `NodeApi` has the requests that a node answers. It is the same for the local node and for a
+`RemoteNode`, so a request can be passed to either. `LeaderApi` passes a request to the current
+leader. `Handshake` identifies a calling node, and `VerifiedCaller` is the result of checking a
+caller.
 """
 
 from __future__ import annotations
@@ -47,7 +53,7 @@ class Handshake:
         from_name: the machine name in the caller's certificate. It is not sent: the transport of
             the receiver sets it.
         to_name: the machine name that the receiver's certificate must have. It is not sent.
-        program_version: that of the caller's state machine.
+        program_version: the `program_version` of the caller's state machine.
     """
 
     cluster_id: str
@@ -112,10 +118,11 @@ class NodeApi(Protocol):
     async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
         """Return the next message of a stream of this node's `Service`. An error ends the stream.
 
-        It waits for a message for half of `timeout`, so that the caller notices a silent node.
+        The node waits for a message for only half of `timeout`, and then responds without one. So
+        the caller can distinguish an idle stream from a node that does not respond.
 
         Args:
-            stream_id: that of the previous part; empty to open a stream with `data`.
+            stream_id: the id in the previous part; empty to open a stream with `data`.
         """
         ...
 
@@ -132,7 +139,9 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def leave_joint(self, *, timeout: float) -> Membership: ...
+    async def leave_joint(self, *, timeout: float) -> Membership:
+        """End the joint configuration; return the new membership."""
+        ...
 
     async def raise_feature_level(self, *, timeout: float) -> Membership:
         """See `MembershipChanges.raise_feature_level`."""
@@ -174,9 +183,13 @@ class NodeApi(Protocol):
 
     async def request_id(
         self, raft_addr: str, identity: str, *, timeout: float
-    ) -> ClusterJoinTicket: ...
+    ) -> ClusterJoinTicket:
+        """Reserve a node id for a node that wants to join; see `Raft.request_id`."""
+        ...
 
-    async def get_peers(self, *, timeout: float) -> ClusterView: ...
+    async def get_peers(self, *, timeout: float) -> ClusterView:
+        """Return the membership and the leader, as this node knows them."""
+        ...
 
     async def discover(
         self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
@@ -185,9 +198,9 @@ class NodeApi(Protocol):
 
         Args:
             caller_address: address of the calling node. This node may ask it in return.
-            cluster_uid: of the caller's cluster; empty if it has none.
-            store_id: of the caller if it is new. It then receives the store ids of a first
-                membership that contains this one.
+            cluster_uid: the unique id of the caller's cluster; empty if it has none.
+            store_id: the caller's store id, if the caller is new. If the cluster's first
+                membership contains this store id, the answer includes the members' store ids.
         """
         ...
 
@@ -200,16 +213,18 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def make_snapshot(self, *, timeout: float) -> int: ...
+    async def make_snapshot(self, *, timeout: float) -> int:
+        """Take a snapshot on this node; return its index."""
+        ...
 
     async def snapshot_turn(
         self, node_id: int, *, timeout: float, pause: float | None = None
     ) -> bool:
-        """Ask the leader for a turn to take a snapshot; return True if member `node_id` has it.
+        """Ask the leader for a snapshot turn; return True if member `node_id` has the turn.
 
         Args:
-            pause: None to ask, or to ask for more time. At the end, the seconds for which the
-                snapshot stopped `apply`.
+            pause: None asks for the turn, or extends it. A number ends the turn, and reports the
+                seconds for which the snapshot stopped `apply`.
         """
         ...
 
@@ -217,11 +232,12 @@ class NodeApi(Protocol):
         """Return the next part of a backup file of this node. After an error, begin a new backup.
 
         Args:
-            backup_id: that of the previous part; empty to begin a backup.
+            backup_id: the id in the previous part; empty to begin a backup.
             stale: send this node's whole log, and do not ask the leader for later writes.
 
         Raises:
-            Rejected: the node may lack writes, sends too many backups, or does not know the id.
+            Rejected: the node may lack acknowledged writes, already sends too many backups, or does
+                not know `backup_id`.
             StorageError: the data is corrupted, or was replaced during the backup.
         """
         ...
@@ -289,13 +305,14 @@ class LeaderApi(Protocol):
         The request is sent again only if it had no effect, or if it is `repeatable`.
 
         Raises:
-            NoLeader: this member found no leader within two elections. Another one may have one.
+            NoLeader: this member found no leader within two elections. Another member may know a
+                leader.
             OutcomeUnknown: the leader was lost before it responded.
         """
         ...
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
-        """Do the same for a proposal.
+        """Like `forward`, for a proposal.
 
         If this node has just lost leadership, the future may fail with NotLeader.
         """
@@ -304,12 +321,15 @@ class LeaderApi(Protocol):
     def request(
         self, data: bytes, *, timeout: float, caller: Caller | None = None
     ) -> asyncio.Future[bytes]:
-        """Do the same for a request; see `NodeApi.request`."""
+        """Like `forward`, for a request to the `Service`; see `NodeApi.request`."""
         ...
 
 
 class Health(NamedTuple):
-    """For each health check, why it fails, or "". Each check includes the earlier ones."""
+    """The results of the health checks: the reason why a check fails, or "" if it passes.
+
+    A check passes only if the checks before it pass.
+    """
 
     alive: str
     leader: str
@@ -317,9 +337,10 @@ class Health(NamedTuple):
 
 
 class PeerService(Protocol):
-    """The methods of a node that its transport calls.
+    """The methods of a node that its transport calls. It has no relation to `Service`.
 
-    `api` and `leader` are for calls. The other methods are for the messages of peers.
+    `api` and `leader` answer the calls of clients and members. The other methods check callers,
+    receive Raft messages and snapshots, and report the results of sending.
     """
 
     @property
@@ -380,13 +401,19 @@ class PeerService(Protocol):
         ...
 
     def report_unreachable(self, node_id: int, *, is_connected: bool = False) -> None:
-        """Messages to a peer were lost. With `is_connected`, they did not fit into its queue."""
+        """Report that messages to a peer were lost.
+
+        Args:
+            is_connected: the connection works, but the messages did not fit into its queue.
+        """
 
     def report_rejected(self, node_id: int, error: RaftifyError) -> None:
         """A peer rejected this node's handshake with `error`, a PeerRejected."""
         ...
 
-    def report_snapshot(self, node_id: int, *, success: bool) -> None: ...
+    def report_snapshot(self, node_id: int, *, success: bool) -> None:
+        """Report the end of the transfer of a snapshot to `node_id`."""
+        ...
 
     def report_damaged_snapshot(self, snapshot: Snapshot, error: Exception) -> None:
         """This node's file of `snapshot` is damaged, so it needs a new snapshot."""
@@ -409,7 +436,10 @@ class Transport(ABC):
 
     @property
     def listen_addresses(self) -> Sequence[str]:
-        """The addresses of its sockets. `status` warns if one is open to other machines."""
+        """The addresses on which the transport listens.
+
+        `status` warns if other machines can reach one of them and the node has no protection.
+        """
         return ()
 
     @abstractmethod
@@ -472,8 +502,10 @@ class VerifiedCaller:
     Attributes:
         machine_name: the name in a member certificate; empty for other callers.
         node_id: the id of a member; 0 for other callers.
-        client_name: the first DNS name in a client's certificate. Sessions and limits belong to it.
-        lacks_secret: the cluster has a secret, and the caller has only a certificate from it.
+        client_name: the first DNS name in a client's certificate. The client's sessions and its
+            share of the limits belong to this name.
+        lacks_secret: the cluster has a secret, and the caller has only a certificate that was
+            issued from the secret. Such a caller cannot act as a node.
     """
 
     role: CallerRole = CallerRole.ADMINISTRATOR
@@ -483,5 +515,6 @@ class VerifiedCaller:
     lacks_secret: bool = field(default=False, compare=False)
 
     def for_service(self) -> Caller:
+        """Return the caller in the form that the node's `Service` receives."""
         is_administrator = self.role in (CallerRole.MEMBER, CallerRole.ADMINISTRATOR)
         return Caller(self.machine_name or self.client_name, is_administrator)

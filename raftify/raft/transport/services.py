@@ -45,7 +45,7 @@ __all__ = [
     "status_of",
 ]
 
-#: Seconds, as for gRPC.
+#: Seconds after which the gateway closes an idle connection. The gRPC port uses the same time.
 _IDLE_TIMEOUT: Final = 120.0
 
 

@@ -1,8 +1,29 @@
 """The certificate authority of a cluster, in files or derived from its secret.
 
-The module also reads certificates and revocation lists.
+Our users should get mutual TLS without running a public key infrastructure. There are two ways:
 
-Import this module only when it is used, so that a program without TLS does not load cryptography.
+- With a secret, each process derives the same key of an authority from the secret, and issues a
+  certificate to itself in memory (`issue_to_holder`). So two processes accept each other if they
+  have the same secret. During a change of the secret, a process has a list: the first secret signs,
+  and all are trusted. `issue_from_secret` creates files for a client that must not have the secret.
+- `Authority` keeps a random key in a directory, and issues and revokes certificates for
+  `raftify-cli certs`.
+
+The role of a certificate is in its DNS name. For example, `Authority.issue("db1", "member")`
+creates a certificate for "db1." followed by the domain for members in `ROLE_DOMAINS`. It stores a
+copy in authority/issued/, and writes ca.pem, crl.pem, key.pem and cert.pem to db1/. `revoke("db1")`
+finds the copies, and writes a new revocation list to all such directories. The operator copies the
+files to the machines.
+
+The module also reads certificates and revocation lists for `tls.py` and `trust.py`. Import it only
+when it is used, so that a program without TLS does not load cryptography.
+
+Invariants:
+
+- `Authority` can revoke each certificate that it has issued. A certificate from a secret becomes
+  invalid only by its expiry, or by a change of the secret.
+- The certificates of a name that `Authority` has issued and not revoked have the same role.
+- Each file is replaced atomically, and only its owner can read it.
 """
 
 from __future__ import annotations
@@ -160,13 +181,18 @@ class _Signer(NamedTuple):
 
 
 def _derive(secret: Secret) -> _Signer:
-    """Return the authority of `secret`. In each process, only its signature is different."""
+    """Return the authority of `secret`.
+
+    Each process gets the same key and the same name. Only the signature of the certificate differs,
+    because ECDSA uses random numbers.
+    """
     # With 128 more bits than the order, the remainder has no usable bias (FIPS 186-5, A.2.1).
     derivation = HKDF(hashes.SHA256(), 48, salt=None, info=b"raftify certificate authority 1")
     key = ec.derive_private_key(
         int.from_bytes(derivation.derive(secret.encode())) % (_ORDER - 1) + 1, ec.SECP256R1()
     )
-    # TLS finds an issuer by its name, so the authorities of a list need different ones.
+    # TLS finds an issuer by its name. So the name includes the id of the key, and the authorities
+    # of several secrets have different names.
     key_id = x509.SubjectKeyIdentifier.from_public_key(key.public_key()).digest
     name = _common_name(_SECRET_AUTHORITY + key_id[:8].hex())
     builder = _builder(name, key, 1, _ALWAYS, is_ca=True).issuer_name(name)
@@ -182,8 +208,9 @@ def _authorities(secrets: Sequence[Secret]) -> tuple[_Signer, bytes]:
 def issue_to_holder(tls: SecretTls) -> tuple[bytes, bytes, bytes]:
     """Return the authorities, a certificate and its key for this process, in PEM format.
 
-    The certificate never expires. Its key exists only beside the secret, so an expiry would protect
-    nothing, and a wrong clock could stop the cluster.
+    The certificate never expires. Its key exists only in a process that has the secret, and that
+    process can issue a new certificate at any time. So an expiry would protect nothing, and with a
+    wrong clock it could stop the cluster.
     """
     signer, authorities = _authorities(tls.secrets)
     names: list[x509.GeneralName] = [*map(x509.DNSName, (HOLDER_NAME, tls.server_name_override))]
@@ -333,7 +360,7 @@ class Authority:
             names += map(_host_name, hosts) if hosts or not issued else _hosts_in(issued[-1])
         signer = _Signer(self._certificate, self._key)
         certificate, key = signer.issue(name, names, serial, _from_now(days), is_server=is_member)
-        # First the record, so that each certificate that exists can be revoked.
+        # The authority's copy is written first, so that each certificate in use can be revoked.
         _write(self._private / "issued" / f"{name}@{serial:x}.pem", certificate)
         ca, crl = ((self._private / file).read_bytes() for file in ("ca.pem", "crl.pem"))
         return _write_all(self._directory / name, ca, crl, key, certificate)
@@ -342,7 +369,7 @@ class Authority:
         """Revoke all certificates that were issued for `name`; return the path of the new list.
 
         Raises:
-            ConfigError: there are none.
+            ConfigError: this authority has issued no certificate for `name`.
         """
         serials = {certificate.serial_number for certificate in self._issued(name)}
         if not serials:
@@ -362,10 +389,14 @@ class Authority:
         return sorted(by_time, key=lambda certificate: certificate.not_valid_before_utc)
 
     def _list(self) -> x509.CertificateRevocationList:
+        """Return the current revocation list."""
         return x509.load_pem_x509_crl((self._private / "crl.pem").read_bytes())
 
     def _write_list(self, entries: Iterable[x509.RevokedCertificate]) -> None:
-        """Write the list, also to the issued directories, except those of another issuer."""
+        """Write a revocation list with `entries`, for the authority and for each issued name.
+
+        A directory whose certificate has another issuer, such as a secret, keeps its list.
+        """
         pem = _Signer(self._certificate, self._key).revocation_list(entries)
         for file in (self._private / "crl.pem", *self._directory.glob("*/crl.pem")):
             if _issuer_in(file.parent) in ("", self._certificate.subject.rfc4514_string()):
@@ -421,6 +452,12 @@ def _common_name(name: str) -> x509.Name:
 
 
 def _host_name(host: str) -> x509.GeneralName:
+    """Return `host` as a name for a certificate.
+
+    Raises:
+        ConfigError: `host` is invalid, or is in a domain that would give the certificate a role or
+            the unique name of another certificate.
+    """
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:
@@ -432,7 +469,7 @@ def _host_name(host: str) -> x509.GeneralName:
 
 
 def _hosts_in(certificate: x509.Certificate) -> list[x509.GeneralName]:
-    """Return the `hosts` of a member certificate. They follow its three other names."""
+    """Return the `hosts` of a member certificate. `issue` puts them after three other names."""
     return [*certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value][3:]
 
 

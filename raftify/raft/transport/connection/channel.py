@@ -1,4 +1,29 @@
-"""gRPC channels and their options, the options of the server, and the typed stub."""
+"""gRPC channels and servers: their options, their creation, and `Dialer`, which connects.
+
+The defaults of gRPC do not suit Raft. A dead connection is noticed only after minutes, and the
+delay between two attempts to connect grows to two minutes. The options in this module detect a dead
+connection within 5 s, keep the delays short, and limit the connections, calls and buffers of a
+server.
+
+A failed gRPC call does not show whether its request was sent. So `Dialer` connects first, and
+returns a stub only for a ready channel. For example, a client proposes while node 2 is down.
+`Dialer.stub` fails with PeerUnreachable, whose text names the cause. Nothing was sent, so the
+client can safely try node 3. With TLS, `Dialer` also uses replaced certificate files, and checks
+the revocation list.
+
+gRPC's threads do not survive a fork. The module therefore tracks all channels and servers of the
+process. If all are closed, a fork waits for up to about two seconds until these threads have ended,
+so that the child can use gRPC. If one still exists at the fork, the child gets a ConfigError at its
+first channel or server, instead of calls that hang.
+
+Invariants:
+
+- Each channel and server is created by `open_channel` or `create_server`. They apply the checks for
+  forks, and the workarounds for slow event loops (`wakeups.py`) and, for channels, for gevent.
+- A `Dialer` runs at most one attempt to connect at a time. An attempt continues if its callers time
+  out or are cancelled.
+- Two channels never share a TCP connection, so a snapshot cannot delay heartbeats.
+"""
 
 from __future__ import annotations
 
@@ -44,24 +69,28 @@ from raftify.raft.wire.raft_service_pb2_grpc import (
 #: takes minutes.
 _KEEPALIVE_TIME_MS: Final = 2_000
 _KEEPALIVE_TIMEOUT_MS: Final = 3_000
-#: gRPC does not accept less than 100 ms.
+#: The first and the longest delay between gRPC's attempts to connect. gRPC does not accept less
+#: than 100 ms.
 _RECONNECT_MIN_MS: Final = 100
 _RECONNECT_MAX_MS: Final = 200
 #: Space for protobuf and gRPC framing in a message.
 MESSAGE_HEADROOM_BYTES: Final = 64 * 1024
 
-#: Time limit for the HTTP/2 handshake, and for a connection without calls. Clients reconnect at the
-#: next call.
+#: The time limit for the HTTP/2 handshake of an incoming connection.
 _HANDSHAKE_MS: Final = 10_000
+#: The server closes a connection without calls after this time. Clients reconnect at the next call.
 _IDLE_MS: Final = 120_000
-#: gRPC's first limit for new calls that the node has not taken yet.
+#: The smallest limit for the new calls that wait inside gRPC until the node takes them. It is the
+#: number from which gRPC begins to cancel such calls by default.
 _MIN_NEW_CALLS: Final = 1_000
 #: gRPC buffers this much of each call before the node reads it. It is the default of HTTP/2.
 STREAM_WINDOW_BYTES: Final = 64 * 1024
+#: The limit for the metadata of one call.
 _METADATA_BYTES: Final = 16 * 1024
-#: File descriptors for the log, snapshots, outgoing connections and the port for members.
+#: The file descriptors that clients cannot use. The node needs them for the log, snapshots,
+#: outgoing connections and the peer port.
 _OWN_FILES: Final = 200
-#: A member needs at most five connections.
+#: The limit for the connections of the peer port. Each member needs at most five.
 PEER_PORT_CONNECTIONS: Final = 100
 _MIN_CONNECTIONS: Final = 64
 #: gRPC aborts the process if the limit of connections is INT_MAX.
@@ -71,6 +100,7 @@ _Options = tuple[tuple[str, int | str], ...]
 
 
 def _common(config: Config, max_send_bytes: int = 0) -> _Options:
+    """Return the options that channels and servers share."""
     return (
         # For both directions on both ends. The default for receiving is 4 MB.
         ("grpc.max_send_message_length", max(config.max_grpc_message_bytes, max_send_bytes)),
@@ -85,13 +115,15 @@ def _common(config: Config, max_send_bytes: int = 0) -> _Options:
 
 
 def _max_new_calls(config: Config) -> int:
+    """Return the number of new calls that can wait inside gRPC until the node takes them."""
     return max(config.max_client_calls, _MIN_NEW_CALLS)
 
 
 def calls_per_connection(config: Config) -> int:
-    """Return the number of concurrent calls on one connection. Further ones wait in the client.
+    """Return the number of concurrent calls on one connection. Further calls wait in the client.
 
-    It is below the limit for new calls, because gRPC would cancel a part of a larger burst.
+    The number is half of the server's queue for new calls. So a burst of one client waits in that
+    client, and does not overflow the queue, in which case gRPC would cancel calls.
     """
     return _max_new_calls(config) // 2
 
@@ -118,10 +150,12 @@ def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
         # always.
         ("grpc.max_metadata_size", _METADATA_BYTES // 2),
         ("grpc.absolute_max_metadata_size", _METADATA_BYTES),
-        # The probes raise the window of each call to 4 MiB or more. A call that the node reads gets
-        # a larger window also without them.
+        # gRPC's bandwidth probes raise the window of each call to 4 MiB or more, and gRPC buffers
+        # that much for a call that the node does not read. So only the peer port has the probes. A
+        # call that the node reads gets a larger window also without them.
         ("grpc.http2.bdp_probe", int(is_peer_port)),
-        # gRPC would expand a request of 8 KiB to 8 MiB, and old versions to any size.
+        # Do not expand compressed requests. gRPC would expand 8 KiB to 8 MiB, and its old versions
+        # have no limit at all.
         ("grpc.per_message_decompression", 0),
     )
 
@@ -159,15 +193,17 @@ def channel_options(config: Config) -> _Options:
 
 #: The channels and servers of this process. While there is one, gRPC has threads.
 _in_use: Final[WeakSet[Channel | Server]] = WeakSet()
-#: The closed channels among them.
+#: The channels in `_in_use` that are closed, but not freed yet.
 _closed: Final[WeakSet[Channel]] = WeakSet()
-#: Those that existed in the parent process when it forked this one.
+#: The channels and servers that existed in the parent process when it forked this process.
 _inherited: Final[list[Channel | Server]] = []
-#: A channel or server was created since the last wait for gRPC's threads.
+#: Is set if a channel or server was created since a fork last waited for gRPC's threads.
 _was_used: Final = Event()
-#: Threads that have outlasted a wait, because the program uses gRPC, too. No fork waits again.
+#: The ids of gRPC's threads that did not end while a fork waited, because other code of the program
+#: uses gRPC, too. Later forks do not wait while one of these threads runs.
 _lasting_threads: Final[set[str]] = set()
-#: This process was forked after such a wait. Only a failed connection shows that gRPC is unusable.
+#: Is set in a process that was forked while `_lasting_threads` ran. gRPC may be unusable then, but
+#: that is not certain. So it only causes a warning, and a hint in the error of a failed connection.
 _may_lack_threads: Final = Event()
 _FORK_SUPPORT: Final = "GRPC_ENABLE_FORK_SUPPORT"
 _LACKS_THREADS: Final = (
@@ -211,6 +247,7 @@ def _grpc_threads() -> set[str]:
 
 
 def _record_inherited() -> None:
+    """Record in the child of a fork whether the parent was using gRPC."""
     _inherited.extend(_in_use)
     has_support = os.environ.get(_FORK_SUPPORT, "").lower() in ("1", "t", "true", "y", "yes")
     if _lasting_threads and not has_support:
@@ -237,10 +274,11 @@ def check_process() -> None:
 
 @contextmanager
 def _native_poller() -> Iterator[None]:
-    """Create channels in this block. The first one starts the thread that waits for gRPC's events.
+    """Make gRPC start a real thread in this block, also under gevent. Create channels in it.
 
-    With gevent it would be a greenlet that never yields. gRPC has no option for it, and its own
-    `init_gevent` covers only the synchronous API.
+    The first channel starts the thread that waits for gRPC's events. With gevent, that thread would
+    be a greenlet that never yields. gRPC has no option for this, and its `init_gevent` covers only
+    the synchronous API.
     """
     if not uses_gevent():
         yield
@@ -258,8 +296,9 @@ def _native_poller() -> Iterator[None]:
 async def call_timeout(seconds: float) -> AsyncIterator[float | None]:
     """Provide the argument `timeout` for a gRPC call in the block.
 
-    gRPC adds it to `time.time()`, and compares the sum with the real wall clock. If a test has
-    replaced that function, the event loop ends the call instead, with the same exception.
+    gRPC adds the timeout to `time.time()`, and compares the sum with the real wall clock. That goes
+    wrong if a test has replaced `time.time`. The argument is then None, and a timer of the event
+    loop ends the call with the exception that gRPC would raise.
     """
     if not is_wall_clock_replaced():
         yield seconds
@@ -282,7 +321,7 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
     """
     check_process()
     try:
-        # With an explicit scheme, gRPC cannot read the host as another one.
+        # Without an explicit scheme, gRPC would read a host such as "unix" as a scheme.
         address = f"dns:///{Address.parse(address)}"
     except ConfigError as error:
         raise PeerUnreachable(f"cannot connect: {error}") from error
@@ -359,7 +398,8 @@ def register(servicer: RaftServiceServicer, server: Server) -> None:
     add_RaftServiceServicer_to_server(servicer, server)  # type: ignore[no-untyped-call]  # generated
 
 
-#: A call that no node implements. If there is no connection, its error has the reason.
+#: A method that no node implements. gRPC reports why a channel cannot connect only in the error of
+#: a call, so `Dialer` calls this method to get the reason.
 _DIAGNOSIS_METHOD: Final = "/raftify.RaftService/Why"
 _DIAGNOSIS_TIMEOUT: Final = 1.0
 
@@ -380,12 +420,15 @@ class Dialer:
     def __init__(self, address: str, config: Config, *, name: str = "") -> None:
         self._address = address
         self._name = name
-        #: The certificates of the connection, if there is a revocation list.
+        #: The certificates of both ends of the connection. They are empty without a revocation
+        #: list.
         self._server_certificate = self._own_certificate = b""
         self._config = config
         self._channel: grpc.aio.Channel | None = None
         self._stub: RaftStub | None = None
+        #: The version of the certificate files with which the channel was opened.
         self._certificates = 0
+        #: The running attempt to connect.
         self._attempt: asyncio.Task[RaftStub] | None = None
         self._closed = False
 
@@ -423,7 +466,7 @@ class Dialer:
         return attempt.result()
 
     async def channel(self, *, timeout: float) -> grpc.aio.Channel:
-        """Return the channel of `stub`, for methods of other services."""
+        """Return the connected channel, for the methods of other gRPC services."""
         await self.stub(timeout=timeout)
         assert self._channel is not None
         return self._channel
@@ -438,7 +481,9 @@ class Dialer:
     def is_revoked(self) -> bool:
         """Return True if the connection must be replaced because of a revocation.
 
-        The server's certificate is revoked, or that of this program, which has a new one.
+        That is the case if the server's certificate is revoked. It is also the case if this
+        program's certificate is revoked and its files were replaced, so that a new connection can
+        succeed.
         """
         tls, own = self._config.tls, self._own_certificate
         if tls is None or not self._server_certificate:
@@ -466,8 +511,10 @@ class Dialer:
             self._server_certificate = await verify_server(self._address, tls, self._name)
             self._own_certificate = files_of(tls).current().cert or b""
             dns_name = revocations_of(tls).unique_name(self._server_certificate) or dns_name
+        # gRPC has tried to reconnect in the background. Its failure can be old, so use a new
+        # channel.
         if self._channel is not None and self._channel.get_state() in _FAILED:
-            await self._close_channel()  # gRPC has tried by itself, and its failure can be old
+            await self._close_channel()
         if self._channel is None or self._stub is None:
             self._certificates = version_of(tls)
             self._channel = open_channel(self._address, self._config, dns_name=dns_name)
@@ -479,7 +526,8 @@ class Dialer:
                 failure = await self._diagnose_failure(channel)
                 await self._close_channel()
                 raise failure
-            # gRPC never frees the memory of a cancelled wait. This one ends with the channel.
+            # gRPC never frees the memory of a cancelled wait. So the wait is shielded, and ends
+            # when the channel is closed.
             await asyncio.shield(channel.wait_for_state_change(state))
             state = channel.get_state(try_to_connect=True)
         return stub
@@ -501,8 +549,10 @@ class Dialer:
         return PeerUnreachable(f"cannot connect to {self._address} ({reason})")
 
     async def _classify(self, details: str) -> TransportError:
+        """Return the typed error for `details`, gRPC's text about a failed connection."""
         address, tls = self._address, self._config.tls
-        # A server with TLS closes other connections without a reason, as a stopping one does.
+        # A server with TLS closes a connection without TLS and gives no reason. A server that stops
+        # does the same. A TLS handshake distinguishes the two cases.
         if tls is None and was_closed(details) and await uses_tls(address):
             return CertificateRejected(
                 f"{address} requires a secret or a certificate, and this program has none: set "

@@ -1,6 +1,21 @@
 """Converts errors to gRPC statuses and back, and finds the causes of connection failures.
 
-The typed error is sent in the trailing metadata.
+A gRPC status has too few codes to tell a caller whether it may repeat a request. So a node sends
+each error twice: as a status for any client, and as an encoded RaftifyError in the trailing
+metadata. Our clients raise that typed error. If it is missing, gRPC itself has ended the call, and
+`error_of_call` derives an error from the code.
+
+For example, a connection breaks during a call, and the code is UNAVAILABLE. For a query, the error
+is PeerUnreachable, and the caller can repeat the query. For a proposal, the error is
+OutcomeUnknown, because the node may have received the request.
+
+gRPC reports the cause of a failed connection only as text. `classify_connection_error` matches that
+text against known patterns, and returns an error that tells the operator what to check. `write`,
+`finish_writing` and `final_status` keep the status of a stream that the other end has ended during
+a write, which grpc.aio would lose.
+
+Invariant: if the connection fails during a mutation, `error_of_call` never returns an error that
+promises that the request had no effect.
 """
 
 from __future__ import annotations
@@ -30,7 +45,9 @@ from raftify.raft.config.secret import SecretTls
 from raftify.raft.transport.connection.tls import files_of
 from raftify.raft.wire.codec import decode_error, encode_error
 
+#: The key of the typed error in the trailing metadata.
 ERROR_KEY: Final = "raftify-error-bin"
+#: Seconds to wait for the status of a call after a write has failed.
 _STATUS_TIMEOUT: Final = 2.0
 #: gRPC's text for a message above the limit, and its texts if the message was the request. Older
 #: versions of gRPC do not distinguish between request and response.
@@ -88,8 +105,9 @@ CallStatus: TypeAlias = tuple[grpc.StatusCode, str, tuple[tuple[str, bytes], ...
 def call_status(error: RaftifyError) -> CallStatus:
     """Return `error` as a status for any client, and as a typed error for ours.
 
-    Call `abort` after the `except` block. It waits as long as the caller does not read its earlier
-    responses, and the traceback of the error would keep large messages in memory.
+    Pass the result to `abort` only after the `except` block has ended. `abort` waits as long as the
+    caller does not read its earlier responses. Inside the block, the traceback of the error would
+    keep large messages in memory for that time.
     """
     encoded = encode_error(error)
     return status_of(error), decode_error(encoded).args[0], ((ERROR_KEY, encoded),)
@@ -207,6 +225,7 @@ def error_of_call(error: grpc.aio.AioRpcError, address: str, *, is_mutation: boo
 
 
 def _too_large(error: grpc.aio.AioRpcError, where: str, *, is_mutation: bool) -> RaftifyError:
+    """Return the error for a request or a response that exceeded gRPC's message limit."""
     limit = f"see Config.max_grpc_message_bytes of both ({error.details()})"
     if any(words in (error.details() or "") for words in _REQUEST_TOO_LARGE):
         return ProposalTooLarge(
@@ -312,7 +331,7 @@ def was_closed(details: str) -> bool:
 
 
 def _unreachable(where: str, details: str) -> PeerUnreachable:
-    """Return an error with the meaning of `details`, which are in the notes of the error."""
+    """Return an error that explains gRPC's text `details`. A note of the error has that text."""
     cause = next((words for pattern, words in _CAUSES if pattern.search(details)), details)
     error = PeerUnreachable(f"cannot connect to {where}: {cause}")
     error.add_note(f"gRPC reported: {short_line(details)}")

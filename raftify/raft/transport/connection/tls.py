@@ -1,4 +1,24 @@
-"""TLS credentials for gRPC. Certificate files are reloaded after they were replaced."""
+"""TLS credentials for gRPC and HTTP. Certificate files are reloaded after they were replaced.
+
+Certificates expire, and a node must not need a restart for a new one. So each new connection asks
+`files_of(tls).current()` for the certificates. That method compares the time, the size and the
+inode of the files with those of the last read, and reads the files again after a change. Existing
+connections keep their certificates.
+
+An operator replaces the files one after the other. For example, key.pem is new while cert.pem is
+still old, so the two do not match. `current` logs a warning and returns the previous contents. When
+cert.pem is new, too, `current` returns the new contents with a higher `Pem.version`. A server uses
+them from its next handshake on, and a `Dialer` sees from the version that it needs a new channel.
+
+With a secret there are no files: `SecretCertificates` derives the certificates in memory.
+`CertificateExpiryMonitor` logs a warning each day from 14 days before a certificate expires.
+
+Invariants:
+
+- After the first successful read, `current` raises no error for missing or invalid files.
+- `Pem.version` increases with each reload, and only then.
+- The key of a certificate from a secret is never written to a disk.
+"""
 
 from __future__ import annotations
 
@@ -28,6 +48,7 @@ _LOGGER: Final = logging.getLogger("raftify.tls")
 #: Seconds after which the certificates are checked again, because they can expire.
 _CHECK_INTERVAL: Final = 60.0
 
+#: The modification time, the size and the inode of each file. It changes when a file is replaced.
 _Signature = tuple[tuple[int, int, int], ...]
 
 
@@ -35,7 +56,7 @@ _Signature = tuple[tuple[int, int, int], ...]
 class Pem:
     """Contents of the files. `version` increases with each successful reload."""
 
-    # A file of certificates may contain the key, too.
+    # No file appears in `repr`, because a file of certificates may contain the key, too.
     ca_cert: bytes = field(repr=False)
     cert: bytes | None = field(repr=False)
     key: bytes | None = field(repr=False)
@@ -45,18 +66,18 @@ class Pem:
 
 
 class CertificateFiles:
-    """The certificate files of one TlsConfig. Thread-safe, because gRPC calls it from its threads.
+    """The certificate files of one TlsConfig.
 
-    Files are replaced one after the other, so certificate and key may not match for a moment. The
-    previous contents are used until all files are valid again.
+    The class is thread-safe, because gRPC asks for the certificates from its own threads.
     """
 
     def __init__(self, tls: TlsConfig) -> None:
         self._tls = tls
         self._lock = threading.Lock()
+        #: The files at the last read, or at the last warning about them.
         self._seen: _Signature = ()
         self._pem: Pem | None = None
-        #: The files and the time interval to which `_faults` applies.
+        #: The files and the number of the `_CHECK_INTERVAL` for which `_faults` was computed.
         self._checked_state: tuple[_Signature, float] | None = None
         self._faults: list[str] = []
 
@@ -152,7 +173,7 @@ def files_of(tls: TlsConfig) -> CertificateFiles | SecretCertificates:
 
 
 def is_from_secret(tls: TlsConfig | None) -> bool:
-    """Return True if `tls` has a secret, or a certificate that was issued from one."""
+    """Return True if `tls` has a secret, or a certificate that was issued from a secret."""
     if tls is None:
         return False
     from raftify.raft.transport.connection.authority import has_secret_authority  # noqa: PLC0415 - loads cryptography

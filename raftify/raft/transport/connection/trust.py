@@ -1,7 +1,22 @@
 """What the certificate of the other end allows: its role, and whether it is revoked.
 
+TLS proves only that an authority has signed a certificate. `identify` derives the caller's role
+from the DNS names in the certificate. A holder of the cluster's secret is an administrator. A
+member certificate gives a machine name and the role "non-member"; the node grants more after it has
+checked its membership. Other names are compared with the patterns in `TlsConfig`.
+
 gRPC for Python has no support for revocation lists, so this module checks them after TLS has
-verified the signature.
+verified the signature. A server gets the caller's certificate from gRPC. But gRPC does not show a
+client the certificate of the server. For example, node 1 connects to node 2. `verify_server` first
+opens a separate TLS connection, and checks the certificate of node 2 against the list. Each member
+certificate of our authority has a DNS name that no other certificate has. The gRPC channel then
+requires this name, so a server with a revoked certificate cannot take the second connection.
+
+Invariants:
+
+- A DNS name with a wildcard gives no role and no machine name.
+- A certificate that names several machines is refused.
+- The revocation list is read at most once a second. An invalid new file leaves the old list in use.
 """
 
 from __future__ import annotations
@@ -45,6 +60,7 @@ def identify(auth: Mapping[str, Iterable[bytes]], tls: TlsConfig) -> VerifiedCal
 
 @lru_cache(maxsize=1024)
 def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> VerifiedCaller:
+    """Return the caller whose certificate has `dns_names`, or raise PermissionDenied."""
     names = [name.decode("ascii", "replace").lower() for name in dns_names if b"*" not in name]
     has_secret = isinstance(tls, SecretTls)
     if has_secret and HOLDER_NAME in names:
@@ -63,6 +79,8 @@ def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> VerifiedCaller
     ):
         if any(fnmatchcase(name, pattern.lower()) for name in names for pattern in patterns):
             return VerifiedCaller(role, client_name=first, lacks_secret=has_secret)
+    # No pattern matches. With `client_names`, only listed names have a role. Otherwise the caller
+    # is a client, or an administrator if the settings name no administrators.
     if tls.client_names:
         raise PermissionDenied(
             f"the DNS names of the caller's certificate have no role in this cluster: {names}"
@@ -72,7 +90,7 @@ def _caller_with(dns_names: tuple[bytes, ...], tls: TlsConfig) -> VerifiedCaller
 
 
 class Revocations:
-    """The revocation lists in `TlsConfig.crl`. An invalid new file leaves the old lists in use.
+    """The revocation lists in the file `TlsConfig.crl`, which is read again after a change.
 
     Raises:
         ConfigError: the file is invalid at the first use.
@@ -84,6 +102,7 @@ class Revocations:
         self._parser = authority
         self._tls = tls
         self._content: bytes | None = None
+        #: The problem at the last read, so that each problem is logged once.
         self._problem = ""
         self._revoked: frozenset[object] = frozenset()
         self._read_at = monotonic()
@@ -180,6 +199,7 @@ async def uses_tls(address: str) -> bool:
 
 @lru_cache(maxsize=128)
 def _client_context(tls: TlsConfig, _version: int) -> ssl.SSLContext:
+    """Return the settings for `verify_server`. `_version` renews the cache after a reload."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(cadata=files_of(tls).current().ca_cert.decode("ascii", "ignore"))
     context.set_alpn_protocols(["h2"])
@@ -189,7 +209,7 @@ def _client_context(tls: TlsConfig, _version: int) -> ssl.SSLContext:
 
 
 def _describe(error: Exception) -> str:
-    """Describe `error` as gRPC would."""
+    """Describe `error` with gRPC's words, so that `classify_connection_error` recognizes it."""
     if isinstance(error, ssl.SSLCertVerificationError):
         if "mismatch" in error.verify_message:
             return "hostname verification check failed"

@@ -1,4 +1,16 @@
-"""Lets gRPC deliver its events to an event loop whose iterations are slow (decision 42)."""
+"""Lets gRPC deliver its events to an event loop whose iterations are slow (decision 42).
+
+gRPC's thread wakes the event loop by writing one byte to a socket for each event. gRPC's reader on
+the event loop takes only one byte in each iteration. If events arrive faster, the socket becomes
+full, and the thread waits until it is almost empty. That takes about 200 iterations, in which no
+call or stream of the process continues. If the program blocks each iteration for 50 ms, all streams
+stop for 10 s.
+
+gRPC has no option for this. So `reading_all_wakeups` replaces `loop.add_reader` while gRPC
+registers its reader, and wraps that reader. In each iteration, the wrapper counts the waiting
+bytes, and calls gRPC's reader once for each. At the end of the block, the loop has its original
+`add_reader` again.
+"""
 
 from __future__ import annotations
 
@@ -8,24 +20,23 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-#: More than the socket can hold: Linux counts about 750 bytes for each byte that is sent alone.
+#: The number of bytes that one iteration reads at most. The socket holds fewer, because Linux
+#: counts about 750 bytes of its buffer for each byte that is sent alone.
 _MAX_WAKEUPS: Final = 1024
 
 
 @contextmanager
 def reading_all_wakeups() -> Iterator[None]:
-    """Create gRPC objects in this block. The first one on an event loop registers a socket there.
+    """Wrap the reader that gRPC registers in this block. Create each channel and server in it.
 
-    gRPC's thread writes one byte to this socket for each event, but its reader takes only one in
-    each iteration of the event loop. When the socket is full, the thread waits until it is almost
-    empty. No call or stream of the process continues then for 200 iterations, which is 10 s if the
-    program blocks each one for 50 ms. So the reader is called once for each byte.
-
-    The block has no effect if the program has used `grpc.aio` on this event loop before.
+    gRPC registers the reader when it creates its first object on an event loop. So the block has no
+    effect if the program has used `grpc.aio` on this event loop before.
     """
     loop: Any = None
     with suppress(RuntimeError):
         loop = asyncio.get_running_loop()
+    # No loop is running, the loop's methods cannot be replaced, or `add_reader` is replaced
+    # already.
     if not hasattr(loop, "__dict__") or "add_reader" in vars(loop):
         yield
         return
@@ -45,6 +56,7 @@ def reading_all_wakeups() -> Iterator[None]:
 
 
 def _read_all(source: socket.socket, read: Callable[..., object], *args: object) -> None:
+    """Call `read` once for each byte that waits in `source`."""
     try:
         count = len(source.recv(_MAX_WAKEUPS, socket.MSG_PEEK))
     except OSError:  # for example, the event loop of another thread has taken the bytes

@@ -1,4 +1,31 @@
-"""Limits for the streams of peers, and for the requests of all calls."""
+"""The checks before a handler runs: limits for the streams of peers, and for each request.
+
+By default, gRPC reads and decodes the whole request of a unary call before any code of the node
+runs. A caller without rights could occupy memory, or send its request slowly forever. So
+`DecodeErrorInterceptor` serves each unary RPC of raft_service.proto as a stream with one request.
+For example, a call of Query passes these steps:
+
+1. The node checks the caller's role, and counts the call in the budget (`budget/accounts.py`).
+2. The call waits until the caller may have another forwarded query, and reserves bytes.
+3. The request must arrive within 30 s. `decode_request` checks its size and the number of its
+   fields, and only then decodes it.
+4. The handler runs, and the response counts for the budget until gRPC has sent it.
+
+An error in a step ends the call with a typed error. The streams of proposals, queries and Raft
+messages get raw bytes from the interceptor, and decode them in their handlers.
+
+Streams of peers do not use the budget. `PeerStreamLimiter` limits their number instead. A member's
+new stream replaces its oldest one, so a dead connection cannot lock the member out. Callers outside
+the membership share one limit, and their new streams are refused.
+
+`drop_references` wraps each handler against two faults of gRPC: it leaks the request of an aborted
+call, and it logs a traceback if a caller has left before its response.
+
+Invariants:
+
+- The request of a unary call is not read before its caller is admitted.
+- Streams of non-members never displace a stream of a member.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +57,7 @@ _MAX_STREAMS_PER_MEMBER: Final = {MESSAGES: 4, INSTALL_SNAPSHOT: 1}
 #: Total for all callers outside this node's membership. They are allowed because a node that was
 #: down learns about new members from their calls.
 _MAX_STREAMS_OF_NON_MEMBERS: Final = {MESSAGES: 32, INSTALL_SNAPSHOT: 2}
+#: Replaces the node id in the key that all non-members share. No node has the id 0.
 _NON_MEMBERS: Final = 0
 
 
@@ -37,7 +65,9 @@ class PeerStreamLimiter:
     """Limits the number of streams for messages and snapshots."""
 
     def __init__(self) -> None:
+        #: The tasks that serve streams, oldest first, by the kind of stream and the node id.
         self._streams: dict[tuple[str, int], list[asyncio.Task[object]]] = {}
+        #: The tasks that were cancelled in favour of a newer stream, and have not ended yet.
         self._preempted: set[asyncio.Task[object]] = set()
 
     @contextmanager
@@ -86,11 +116,13 @@ _A = TypeVar("_A")
 _REQUEST_TIMEOUT: Final = 30.0
 #: Size limit of requests without payload (`Rpc.has_payload`).
 _SMALL_BYTES: Final = 256 * 1024
-#: Limits for the number of protobuf fields in a request. For `SendMessage` they include the fields
-#: of the message inside. A batch of proposals has one field for each; our client sends half of the
-#: limit.
+#: The limit for the number of protobuf fields in a request, because each field costs much more
+#: memory than bytes. For SendMessage, it includes the fields of the Raft message inside.
 _MAX_FIELDS: Final = 8_192
+#: The same limit for a batch of proposals or queries, which has one field for each item. Our client
+#: sends at most half as many.
 _MAX_PROPOSALS: Final = 65_536
+#: The number of the field `message` in SendMessageRequest.
 _MESSAGE_FIELD: Final = 1
 
 _Handler: TypeAlias = "grpc.RpcMethodHandler[_Q, _A]"
@@ -99,11 +131,9 @@ Admit: TypeAlias = Callable[[str, RpcContext], ClientCall]
 
 
 class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
-    """Decodes requests with size limits, and ends a call with MalformedMessage if that fails.
+    """Admits calls before their request is read, and decodes requests with size limits.
 
-    For a unary call, gRPC would read the request before the handler starts, without a time limit
-    and with its own error. Therefore the interceptor turns each unary call into a stream with one
-    request, and `admit` checks it before the request is read.
+    A request that cannot be decoded ends its call with MalformedMessage.
     """
 
     def __init__(self, admit: Admit) -> None:
@@ -115,12 +145,13 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         handler_call_details: grpc.HandlerCallDetails,
     ) -> _Handler[_Q, _A] | None:
         handler = await continuation(handler_call_details)
+        # The methods of a `GrpcRouter` have no deserializer. The router checks their calls.
         if handler is None or handler.request_deserializer is None:
             return handler
         method = handler_call_details.method
         name = method.rpartition("/")[2]
         parse = partial(decode_request, handler.request_deserializer, name)
-        # `ProposeSession` and `RaftServicer.Messages` convert their messages themselves.
+        # `ProposeSession` and `RaftServicer.Messages` decode their messages themselves.
         if handler.stream_stream is not None:
             return grpc.stream_stream_rpc_method_handler(drop_references(handler.stream_stream))
         if handler.stream_unary is not None:
@@ -161,7 +192,7 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
     """Return False for gRPC's traceback about a response whose caller has ended the call.
 
     gRPC sends the response after the handler has returned, so the handler cannot catch this error.
-    The records of other gRPC servers in the program remain.
+    The log records of other gRPC servers in the program remain.
     """
     error = record.exc_info[1] if record.exc_info else None
     return not (_IS_OWN_CALL.get() and type(error).__name__ == "ExecuteBatchError")
@@ -215,7 +246,8 @@ async def read_single(read: Callable[[], Awaitable[object]]) -> bytes:
     """
     try:
         async with asyncio.timeout(_REQUEST_TIMEOUT):
-            # The iterator would keep the request in memory until the call is collected.
+            # `read` does not use gRPC's iterator of requests, because the iterator would keep the
+            # request in memory until the garbage collector frees the call.
             request = await read()
     except TimeoutError:
         raise TransportError(f"the request did not arrive within {_REQUEST_TIMEOUT:g} s") from None

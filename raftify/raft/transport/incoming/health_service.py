@@ -1,4 +1,8 @@
-"""The standard gRPC health service, grpc.health.v1.Health."""
+"""The standard gRPC health service, grpc.health.v1.Health.
+
+The "service" in a request selects a check. It is a field of `Health`: "alive", "leader" or
+"caught_up". The empty name means "alive", which is true for each node that answers.
+"""
 
 from __future__ import annotations
 
@@ -15,11 +19,12 @@ from raftify.raft.transport.incoming.services import (
 from raftify.raft.transport.interface import Health, PeerService
 from raftify.raft.wire import health as wire
 
-#: Seconds between two checks of a watch.
+#: Seconds between two checks for a call of Watch.
 _INTERVAL: Final = 0.25
 
 
 def health_methods(node: PeerService) -> dict[str, GrpcMethod]:
+    """Return the methods Check and Watch, by their path."""
     return {
         "/grpc.health.v1.Health/Check": GrpcMethod(partial(_check, node)),
         "/grpc.health.v1.Health/Watch": GrpcMethod(partial(_watch, node), writes_stream=True),
@@ -27,6 +32,7 @@ def health_methods(node: PeerService) -> dict[str, GrpcMethod]:
 
 
 async def _status(node: PeerService, name: str) -> bytes:
+    """Return the encoded response for the check `name`."""
     if name in ("", "alive"):
         return wire.SERVING
     if name not in Health._fields:
@@ -42,6 +48,7 @@ async def _check(node: PeerService, _call: GrpcCall, request: bytes) -> bytes:
 
 
 async def _watch(node: PeerService, call: GrpcCall, request: bytes) -> None:
+    """Send the current status, and then each change of it, until the caller ends the call."""
     name, sent = wire.service_name(request), None
     while True:
         if (status := await _status(node, name)) != sent:

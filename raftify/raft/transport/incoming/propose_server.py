@@ -1,4 +1,30 @@
-"""The server side of the proposal stream: passes on the entries and requests of one caller."""
+"""ProposeSession: the server side of ProposeStream, which carries the writes of one caller.
+
+A unary call for each proposal would cost a task and a gRPC call for each entry. So a client, or a
+member that forwards, sends batches on one stream. Each item has a request id, and is an entry for
+the log or a request for the node's `Service`. One task reads the batches and passes each item to
+the node, which returns a future. A second task sends the results with their request ids. This
+"session" is only the stream; it has no relation to the sessions of `raft/sessions.py`.
+
+The entries of a batch are usually applied together. So only the last future of a batch gets a
+callback, which collects all results. For example, a batch has the requests 7, 8 and 9. When 9 is
+done, one message carries all three results. If 9 is not done after 50 ms, the results of 7 and 8
+are sent without it, and 9 gets a separate callback.
+
+A stream must not use unlimited memory or time. It stops reading while it has 4,096 proposals or
+`Config.max_send_queue_bytes` without a sent result, or while its caller holds much of the budget.
+gRPC's flow control then slows the client down. A large batch is passed on in parts of 256 items,
+within the caller's time slices. If the caller has no room in the budget, the items of a part that
+is not small fail with Overloaded, and a large result is replaced with OutcomeUnknown.
+
+Invariants:
+
+- Items are passed on in the order of the stream. Results can have another order.
+- Each item gets one result or one error, unless the stream ends first.
+- The end of the stream cancels no proposal. A proposal counts for the budget until it is done.
+- The session header of a client's entry gets the verified caller as its owner. Only a member can
+  send an item in the name of another caller.
+"""
 
 from __future__ import annotations
 
@@ -20,22 +46,24 @@ from raftify.raft.transport.protocol.authorization import caller_of, owner_for
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_to_wire
 
-#: Maximum number of proposals without a delivered result. The server stops reading the stream until
-#: there are fewer, and gRPC's flow control then slows the client down. The same limit
-#: applies to the unfinished proposals of all streams of a caller, because others wait behind them.
+#: The number of proposals without a sent result at which the server stops reading a stream. The
+#: same limit applies to the unfinished proposals of all streams of a client, because the proposals
+#: of other callers wait behind them.
 MAX_PENDING: Final = 4096
-#: Proposals that are passed on without a check of the caller's time slice.
+#: The number of proposals that are passed on without another check of the caller's time slice.
 _STEP: Final = 256
-#: Size of the results in one message, unless a single one is larger.
+#: The bytes of the results in one message, unless a single result is larger.
 _RESULT_BYTES: Final = 1 << 20
+#: Estimated bytes that protobuf adds to each result.
 _PER_RESULT_BYTES: Final = 32
-#: Memory of a pending proposal beside its data, and of one in a batch that is not passed on yet.
+#: Estimated bytes of memory that a pending proposal needs in addition to its data.
 _PENDING_BYTES: Final = 1024
+#: The same for a decoded item that is not passed on yet.
 _PARSED_BYTES: Final = 96
-#: Maximum number of results in one message. The client then proposes its next entries while this
-#: node still works on the others.
+#: The number of results in one message. With small messages, the client can already propose its
+#: next entries while this node still encodes the remaining results.
 _MAX_RESULTS: Final = 256
-#: Seconds for which a result can wait for the last one of its batch.
+#: Seconds for which finished results can wait for the last proposal of their batch.
 _BATCH_WAIT: Final = 0.05
 
 #: The request id of a proposal, the size of its data, and the future of its result.
@@ -66,15 +94,19 @@ class ProposeSession:
         """Create a session.
 
         Args:
+            write: sends one encoded message of results.
             message_bytes: size of the largest message that both ends accept.
             call: counts the proposals and their results, also those that outlast the stream.
-            calls: records the proposals of a client. A member records its own.
+            calls: the metrics for the proposals of a client. Forwarded proposals are not recorded
+                here, because the forwarding member records them.
             leader: processes the proposals of a client. None: `node` does, if it leads.
         """
-        self._node, self._leader = node, leader
+        self._node = node
+        self._leader = leader
         self._propose = (leader or node).propose
         self._request = (leader or node).request
-        self._sender, self._is_member = caller.for_service(), bool(caller.node_id)
+        self._sender = caller.for_service()
+        self._is_member = bool(caller.node_id)
         self._calls = Calls() if self._is_member else calls
         self._owner = owner_for(caller)
         self._default_timeout = config.proposal_timeout
@@ -82,16 +114,23 @@ class ProposeSession:
         self._max_bytes = config.max_send_queue_bytes
         self._write = write
         self._call = call
+        #: The number of items whose result is not sent yet.
         self._pending = 0
+        #: The bytes of these items: the data of an item until it is done, then its result.
         self._pending_bytes = 0
-        #: No exceptions, because their tracebacks keep the proposals in memory.
+        #: The unsent results, with their request ids. Errors are stored in their wire form, because
+        #: the traceback of an exception would keep the proposals in memory.
         self._results: list[tuple[int, bytes | pb.Error]] = []
         #: The batches that wait for their last future, with the timer for `_BATCH_WAIT`.
         self._batches: dict[asyncio.Future[bytes], tuple[list[_Request], asyncio.Handle]] = {}
         self._results_ready = asyncio.Event()
+        #: Is set when results were taken for sending, so that the reading task checks its limits.
         self._capacity = asyncio.Event()
+        #: The client has closed its side of the stream.
         self._no_more_requests = False
+        #: The node is stopping; see `finish`.
         self._finishing = False
+        #: `serve` has ended, so later results are dropped.
         self._has_ended = False
 
     async def serve(self, read: Callable[[], Awaitable[object]]) -> None:
@@ -127,7 +166,8 @@ class ProposeSession:
     # -- proposals --------------------------------------------------------------------------
 
     async def _read(self, read: Callable[[], Awaitable[object]]) -> None:
-        # An idle stream must not keep its last batch, so another function has the variables.
+        # `_read_batch` is a separate function so that its variables are freed. Otherwise an idle
+        # stream would keep its last batch in memory.
         while await self._read_batch(read):
             await asyncio.sleep(0)  # many batches must not block the event loop
             await self._wait_for_capacity()
@@ -136,6 +176,7 @@ class ProposeSession:
         self._results_ready.set()
 
     async def _read_batch(self, read: Callable[[], Awaitable[object]]) -> bool:
+        """Read one batch and pass it on. Return False at the end of the stream."""
         call = self._call
         if not isinstance(data := await call.read(read), bytes):
             return False
@@ -146,7 +187,7 @@ class ProposeSession:
         return True
 
     async def _start(self, items: Sequence[pb.ProposeItem], size: int) -> None:
-        """Pass on a batch, which occupies `size` bytes while it waits."""
+        """Pass on a batch in parts of `_STEP` items. While it waits, it holds `size` bytes."""
         call, account = self._call, self._call.account
         if len(items) <= _STEP and account.proposals < MAX_PENDING:
             size = 0  # the batch does not wait
@@ -156,11 +197,14 @@ class ProposeSession:
                 if begin:
                     await self._wait_for_capacity()
                     await call.wait_for_slice()
+                # A caller without room does not wait here, because its batch would stay in memory.
+                # `_submit` refuses the items instead.
                 while account.proposals >= MAX_PENDING and call.has_room and not self._is_member:
                     account.progress.clear()
                     await account.progress.wait()
                 if call.is_far_above_share and not self._is_member:
-                    raise call.refusal()  # even the refusals of its proposals need memory
+                    # End the stream, because even an error for each item would need memory.
+                    raise call.refusal()
                 self._submit(items[begin : begin + _STEP])
         finally:
             call.add(-size)
@@ -171,11 +215,13 @@ class ProposeSession:
             await self._capacity.wait()
 
     def _count(self, proposals: int, size: int) -> None:
+        """Add pending `proposals` and `size` bytes to the stream and to the budget, or subtract."""
         self._pending += proposals
         self._pending_bytes += size
         self._call.add(proposals * _PENDING_BYTES + size)
 
     def _refuse(self, items: Sequence[pb.ProposeItem], error: RaftifyError) -> None:
+        """Answer each of `items` with `error`, without passing it on."""
         refusal = error_to_wire(error)
         self._calls.errors[type(error).__name__] += len(items)
         self._count(len(items), 0)
@@ -183,6 +229,7 @@ class ProposeSession:
         self._results_ready.set()
 
     def _submit(self, items: Sequence[pb.ProposeItem]) -> None:
+        """Pass `items` to the node or to the leader, and wait for the future of the last item."""
         propose, default, owner = self._propose, self._default_timeout, self._owner
         if not (self._is_member or self._call.has_room or _is_small(items)):
             self._refuse(items, self._call.refusal())
@@ -213,13 +260,14 @@ class ProposeSession:
     # -- results ----------------------------------------------------------------------------
 
     def _end_batch(self, last: asyncio.Future[bytes]) -> None:
+        """Collect the results of a batch, because `last` is done or `_BATCH_WAIT` has passed."""
         if last in self._batches:
             requests, timer = self._batches.pop(last)
             timer.cancel()
             self._collect(requests)
 
     def _collect(self, requests: list[_Request], _done: object = None) -> None:
-        """Take the available results, and wait for each other one."""
+        """Queue the results of the finished `requests`. Give each other request a callback."""
         change, before = 0, len(self._results)
         for request in requests:
             request_id, size, future = request
@@ -234,7 +282,8 @@ class ProposeSession:
             elif len(result := future.result()) > self._message_limit:
                 result = _too_large(result)
             elif len(result) <= _PENDING_BYTES + size:
-                change += len(result)  # from now on, it occupies memory instead of the proposal
+                # The result fits into the bytes that its proposal held, so it needs no room.
+                change += len(result)
             elif self._call.has_room:
                 self._count(0, len(result))
             else:
@@ -253,6 +302,7 @@ class ProposeSession:
             self._drop_results()
 
     def _drop_results(self) -> None:
+        """Discard the unsent results, and release their bytes."""
         results, self._results = self._results, []
         self._count(-len(results), -sum(len(r) for _, r in results if isinstance(r, bytes)))
 
@@ -267,7 +317,7 @@ class ProposeSession:
                 return
 
     def _take_results(self) -> bytes:
-        """Return the next results as one message."""
+        """Remove the next results from the queue, and return them as one encoded message."""
         answers, room, taken, size = self._results, _RESULT_BYTES, 0, 0
         results = pb.ProposeResults(applied_index=self._node.applied_index)
         add = results.results.add
@@ -276,7 +326,7 @@ class ProposeSession:
                 if room <= 0:
                     break
                 add(request_id=request_id, error=result)
-                room -= 1024
+                room -= 1024  # an estimate for the size of an error
             elif len(result) > room and taken:
                 break
             else:
@@ -293,7 +343,7 @@ class ProposeSession:
 
 
 def _is_small(items: Sequence[pb.ProposeItem]) -> bool:
-    """Return True for a batch that is accepted also without room, such as one renewal."""
+    """Return True for a batch that is accepted also without room, such as one lease renewal."""
     return len(items) * _PENDING_BYTES <= SMALL_BYTES >= sum(len(item.data) for item in items)
 
 

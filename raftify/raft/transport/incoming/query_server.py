@@ -1,4 +1,28 @@
-"""The server side of the query stream: passes on the reads of one caller."""
+"""QuerySession: the server side of QueryStream, which carries the reads of one caller.
+
+The stream has the same batches, tasks and flow control as the stream of proposals; read
+`propose_server.py` first. An item is a query, or a request for a read index. This node answers a
+`stale` or `local` query itself. Other reads need the leader: a member forwards them for a client
+that wants this, and otherwise answers only if it leads.
+
+The difference from proposals is memory. A small query can have a large result, whose size is known
+only when the result exists. So each read first reserves bytes in the caller's budget, as a unary
+call does (decision 42). The reads that get their reservation together form a group. They start
+together, so they can share one confirmation of the leader.
+
+For example, a new client sends a batch of 500 queries. The budget has room for 8 results of the
+largest size, so a group of 8 starts. Their results are small, so the node lowers its estimate for
+this client, and the next groups are larger. Only the last read of a group has a callback. If that
+read takes more than 20 ms, the finished results are sent without it.
+
+Invariants:
+
+- The stream never proposes, so a read-only client may open it.
+- The time for which a read waits for its reservation counts for the timeout of the read.
+- A read that gets no reservation in time, or whose result has no room, fails with Overloaded. The
+  stream continues, unless the caller holds three quarters of the budget.
+- The end of the stream cancels its reads, and releases all their bytes.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +40,8 @@ from raftify.raft.transport.protocol.rpcs import with_margin
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_to_wire
 
-#: Seconds for which a result can wait for the last one of its group. It is not counted meanwhile.
+#: Seconds for which finished results can wait for the last read of their group. The time is short,
+#: because the budget does not count these results yet.
 _BATCH_WAIT: Final = 0.02
 
 #: The request id of a read, the size of its data, and the future of its result.
@@ -25,11 +50,7 @@ _Read = Callable[[NodeApi, bytes, float], Awaitable[bytes]]
 
 
 class QuerySession(ProposeSession):
-    """Serves one stream of reads. It never proposes, so a read-only client may open it.
-
-    The size of a result is known only when it exists. So each read first reserves bytes, as a unary
-    call does (decision 42). The reads that start together share their work in the node.
-    """
+    """Serves one stream of reads."""
 
     NAME = "QueryStream"
 
@@ -54,6 +75,7 @@ class QuerySession(ProposeSession):
             self._count(-self._pending, -self._pending_bytes)
 
     async def _start(self, items: Sequence[pb.ProposeItem], size: int) -> None:
+        """Start a batch in groups that have room. While it waits, it holds `size` bytes."""
         call, loop, begin = self._call, asyncio.get_running_loop(), 0
         arrival = loop.time()
         if call.is_far_above_share and not self._is_member:
@@ -77,6 +99,12 @@ class QuerySession(ProposeSession):
     def _start_reads(
         self, items: Sequence[pb.ProposeItem], part: ClientCall, waited: float
     ) -> None:
+        """Start one group of reads.
+
+        Args:
+            part: owns the reservation of the group.
+            waited: seconds since the batch arrived.
+        """
         loop, requests, size = asyncio.get_running_loop(), list[_Request](), 0
         future: asyncio.Future[bytes]
         for item in items:
@@ -91,12 +119,14 @@ class QuerySession(ProposeSession):
             size += len(data)
         self._count(len(items), size)
         self._follow(part, requests)
-        # The reads of a batch usually end together, so the others need no callback.
+        # The reads of a group usually end together, so only the last one has a callback. The timer
+        # takes the finished results if the last read is slow.
         timer = loop.call_later(_BATCH_WAIT, self._take, future)
         future.add_done_callback(lambda _: timer.cancel())
         self._calls.follow(future)
 
     def _begin(self, item: pb.ProposeItem, data: bytes, timeout: float) -> Awaitable[bytes]:
+        """Start one read on this node, or forward it to the leader."""
         if item.stale or item.local:
             return self._node.query(data, timeout=timeout, stale=item.stale, local=item.local)
         read: _Read = _read_index if item.is_read_index else _query
@@ -117,16 +147,20 @@ class QuerySession(ProposeSession):
     # -- results ----------------------------------------------------------------------------
 
     def _follow(self, part: ClientCall, requests: list[_Request]) -> None:
+        """Call `_take` for `requests` when the last of them is done."""
         last = requests[-1][2]
         self._running[last] = part, requests
         last.add_done_callback(self._take)
 
     def _take(self, last: asyncio.Future[bytes]) -> None:
-        """Take the available results of a group, and follow each other read alone."""
+        """Queue the finished results of a group. Each unfinished read becomes a separate group."""
         if last not in self._running:
             return
         part, requests = self._running.pop(last)
-        results, before, freed, small = self._results, len(self._results), 0, 0
+        results = self._results
+        before = len(results)
+        freed = 0  # the bytes of the finished requests
+        small = 0  # the bytes of the results that are accepted without room
         for request in requests:
             request_id, size, future = request
             if not future.done():
@@ -152,6 +186,7 @@ class QuerySession(ProposeSession):
         self._results_ready.set()
 
     def _error(self, error: BaseException) -> pb.Error:
+        """Return `error` for the caller. An unexpected exception is logged, and its text hidden."""
         if not isinstance(error, RaftifyError):
             self._logger.error("answering %s failed", self.NAME, exc_info=error)
             error = TransportError("internal error; see the log of this node")

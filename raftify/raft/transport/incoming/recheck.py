@@ -1,4 +1,20 @@
-"""CallRechecker: ends running calls whose caller has lost its rights, also idle ones."""
+"""CallRechecker: ends running calls whose caller has lost its rights, also idle calls.
+
+A node checks a caller at the start of a call, but a stream can stay open for days. Meanwhile, an
+administrator can revoke the certificate or block the machine. So the check is repeated each second.
+A timer and a check for each of 10,000 idle streams would use a large part of a core. Therefore
+calls with equal credentials form a group, and one check decides for the whole group.
+
+For example, a client has 5,000 watches, and its certificate is revoked. The next check of one of
+these watches fails. The rechecker cancels the tasks of all 5,000, in steps of 50 for each iteration
+of the event loop. In each task, `until_refused` replaces the cancellation with the check's error.
+
+Invariants:
+
+- The calls of a group have the same certificate, the same raftify metadata and the same `Rpc`.
+- A call that ends before the next check costs no check, and its credentials are never read.
+- The timer runs only while there are calls.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +35,15 @@ _INTERVAL: Final = 1.0
 
 @dataclass(slots=True, eq=False)
 class _Call:
+    """A running call inside `until_refused`."""
+
     task: asyncio.Task[object]
     context: CallContext
+    #: The RPC whose roles the caller must keep. None: only its certificate is checked.
     rpc: Rpc[Any, Any] | None
     #: Its key in `CallRechecker._groups`.
     group: Hashable = None
+    #: The reason why the rechecker has cancelled `task`. The call is then in no group.
     error: RaftifyError | None = None
 
     def credentials(self) -> Hashable:
@@ -37,14 +57,12 @@ class _Call:
 
 
 class CallRechecker:
-    """Runs `check` each second for one call of each group with equal credentials.
-
-    A timer and a check for each of 10,000 idle streams would use a large part of a core.
-    """
+    """Runs `check` each second for one call of each group. `check` refuses with a RaftifyError."""
 
     def __init__(self, check: Callable[[CallContext, Rpc[Any, Any] | None], None]) -> None:
         self._check = check
-        #: New calls have the key None. Most of them end before their credentials are needed.
+        #: The calls by their credentials. New calls have the key None until the next check, because
+        #: most of them end before it.
         self._groups: dict[Hashable, dict[_Call, None]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
@@ -59,8 +77,10 @@ class CallRechecker:
         try:
             yield
         except asyncio.CancelledError:
+            # A cancellation from other code remains a cancellation.
             if call.error is None or task.uncancel():
                 raise
+            # Each call raises a copy, because one shared exception would collect all tracebacks.
             raise type(call.error)(*call.error.args) from None
         finally:
             if call.error is None:
@@ -75,6 +95,7 @@ class CallRechecker:
             del self._groups[call.group]
 
     def _check_all(self) -> None:
+        """Move the new calls into their groups, and check the first call of each group."""
         self._timer = asyncio.get_running_loop().call_later(_INTERVAL, self._check_all)
         for call in [*self._groups.get(None, ())]:
             credentials = call.credentials()
@@ -91,6 +112,7 @@ class CallRechecker:
                 self._refuse(group, error.with_traceback(None))
 
     def _refuse(self, group: dict[_Call, None], error: RaftifyError) -> None:
+        """Cancel the calls of `group`, `CANCEL_STEP` in each iteration of the event loop."""
         for call in [*islice(group, CANCEL_STEP)]:
             self._remove(call)
             call.error = error

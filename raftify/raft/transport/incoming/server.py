@@ -1,4 +1,31 @@
-"""The gRPC servicer: receives all calls, checks the caller, and returns typed errors."""
+"""RaftServicer: the handlers of raft_service.proto. They check each caller and call the node.
+
+Any program that reaches the port can call, and a caller can lose its rights while its stream is
+open. This module connects the checks with the three kinds of calls:
+
+- Streams of peers (Messages, InstallSnapshot). The node checks the handshake in the metadata,
+  counts the stream, and confirms with initial metadata. Then batches go to `PeerService.receive`,
+  and snapshots to `SnapshotReceiver`. Large batches are decoded on a thread.
+- Streams of clients and of forwarding members (ProposeStream, QueryStream). The caller needs the
+  roles of Propose or Query, and the stream counts for the budget. A `ProposeSession` or a
+  `QuerySession` serves it.
+- Unary calls. `protocol/rpcs.py` has their handlers and roles. `admission` checks the caller before
+  the request is read, and `_serve_unary` checks it again afterwards.
+
+The servicer also owns two `GrpcRouter`s: for the health checks, and for a program's gRPC methods.
+
+For example, node 2 opens Messages to node 1, and is removed from the cluster an hour later. Node 1
+repeats the check of the handshake for each batch, so the next batch ends the stream with
+NodeRemoved. With TLS, `CallRechecker` also ends idle streams whose certificate is revoked.
+
+Invariants:
+
+- No Raft message reaches the node unless its sender and receiver match an accepted handshake.
+- The peer port refuses the calls of clients, except for GetPeers and Discover.
+- A RaftifyError reaches the caller as a gRPC status with the typed error. Any other exception is
+  logged, and the caller gets only the status INTERNAL.
+- After `close` has begun, new RPCs of raft_service.proto fail with NodeStopped.
+"""
 
 # ruff: noqa: N802 - the generated base class names the calls
 
@@ -57,7 +84,7 @@ from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceServicer
 #: Batches larger than this are decoded on a thread, because many small entries would block the
 #: event loop for too long.
 _MAX_INLINE_BYTES: Final = 2 << 20
-#: The same for callers that are not members.
+#: The same limit for senders outside this node's membership, which get less of the loop's time.
 _MAX_INLINE_BYTES_NON_MEMBER: Final = 64 << 10
 _INTERNAL_ERROR: Final = "internal error; see the log of this node"
 
@@ -90,12 +117,14 @@ class RaftServicer(RaftServiceServicer):
         self._snapshots = SnapshotReceiver(service, config, logger)
         self._limiter = PeerStreamLimiter()
         self._rechecker = CallRechecker(self._recheck)
-        # A peer with the same settings sends at most a third of this number.
+        # The limit for the entries in one batch. A peer with the same settings sends at most a
+        # third of this number.
         self._max_entries = max(1 << 16, config.raft_config.max_size_per_msg // 2)
         # Only one thread decodes the batches of non-members, because threads compete with the event
         # loop for the interpreter.
         self._non_member_lock = asyncio.Lock()
         self._sessions: set[ProposeSession] = set()
+        #: The tasks of the streams of peers, and those of all other RPCs; see `close`.
         self._peer_calls: set[asyncio.Task[object]] = set()
         self._other_calls: set[asyncio.Task[object]] = set()
         self._closing = False
@@ -149,6 +178,7 @@ class RaftServicer(RaftServiceServicer):
         return self._service.handshake().from_id
 
     async def send_accepted(self, context: RpcContext) -> None:
+        """Send the initial metadata that accepts a stream, with this node's message limit."""
         metadata: Metadata = (
             (ACCEPTED_KEY, str(self._own_id())),
             (LIMIT_KEY, str(self._config.max_grpc_message_bytes)),
@@ -164,10 +194,12 @@ class RaftServicer(RaftServiceServicer):
     # -- callers ----------------------------------------------------------------------------
 
     def _certified(self, context: CallContext) -> VerifiedCaller:
+        """Return the caller according to its certificate alone. Without TLS, an administrator."""
         tls = self._config.tls
         return VerifiedCaller() if tls is None else identify(context.auth_context(), tls)
 
     def _authorize(self, rpc: Rpc[Any, Any], context: CallContext) -> VerifiedCaller:
+        """Return the caller if it may call `rpc` on this port. Raises as `authorize` does."""
         metadata = context.invocation_metadata()
         caller = authorize(self._service, rpc, metadata, self._certified(context))
         if self._is_peer_port and caller.role is not CallerRole.MEMBER and not rpc.any_cluster:
@@ -185,6 +217,7 @@ class RaftServicer(RaftServiceServicer):
         return self._rechecker.until_refused(context, rpc)
 
     def _recheck(self, context: CallContext, rpc: Rpc[Any, Any] | None) -> None:
+        """Raise if the caller's certificate is revoked or blocked, or may no longer call `rpc`."""
         self._service.identify(self._certified(context), None)
         if rpc is not None:
             self._authorize(rpc, context)
@@ -192,8 +225,9 @@ class RaftServicer(RaftServiceServicer):
     def _leader_for(self, caller: VerifiedCaller, context: RpcContext) -> LeaderApi | None:
         """Return the object that forwards the call to the leader; None if it is not forwarded.
 
-        The leader accepts all calls of this member. It must check a machine itself, because this
-        member may not know yet that the machine was removed.
+        A call with a member certificate is never forwarded. The leader would accept the forwarded
+        call with the rights of this member, and this member may not know yet that the calling
+        machine was removed. So that machine must call the leader directly.
         """
         forward = not caller.machine_name and wants_forwarding(context.invocation_metadata())
         return self._service.leader if forward else None
@@ -208,10 +242,11 @@ class RaftServicer(RaftServiceServicer):
                 self._on_contact(handshake.from_id)
                 await self.send_accepted(context)
                 pieces = Reassembler(max_reassembled_bytes(self._config))
-                # The iterator would keep the last request in memory until the call is collected.
+                # The iterator `requests` would keep the last request in memory until the garbage
+                # collector frees the call.
                 while isinstance(packed := await context.read(), bytes):
                     batch = pieces.add(packed, allowed=self._is_member(handshake))
-                    if batch is None:
+                    if batch is None:  # more pieces of this batch follow
                         continue
                     if len(batch) <= _MAX_INLINE_BYTES_NON_MEMBER:
                         messages = unpack_batch(batch, max_entries=self._max_entries)
@@ -236,6 +271,7 @@ class RaftServicer(RaftServiceServicer):
         return await self._run_call("InstallSnapshot", context, self._peer_calls, receive)
 
     async def _unpack_large(self, packed: bytes, handshake: Handshake) -> list[Message]:
+        """Decode a batch above the limit for non-members, on a thread if its size requires that."""
         unpack = partial(unpack_batch, packed, max_entries=self._max_entries)
         if not self._is_member(handshake):
             async with self._non_member_lock:
@@ -269,12 +305,13 @@ class RaftServicer(RaftServiceServicer):
         await self._serve_stream(QUERY, context)
 
     async def _serve_stream(self, rpc: Rpc[Any, Any], context: RpcContext) -> None:
-        """Serve the stream that has the roles of `rpc`."""
+        """Serve ProposeStream if `rpc` is PROPOSE, or QueryStream if it is QUERY."""
         writes, latencies = rpc.is_mutation, self._service.latencies
         create = ProposeSession if writes else partial(QuerySession, logger=self._logger)
 
         async def write_to_node(results: bytes) -> None:
-            # The caller waits until it has applied the entries, too.
+            # The forwarding member returns a result only after it has applied the entry itself. So
+            # it needs the commit index now, not with the next heartbeat.
             self._service.broadcast_commit()
             await context.write(results)
 
@@ -321,7 +358,8 @@ class RaftServicer(RaftServiceServicer):
                     self._service.api,
                     request,
                     self._config,
-                    # gRPC subtracts `time.time()` from the deadline.
+                    # gRPC subtracts `time.time()` from the deadline. The result is wrong if a test
+                    # has replaced that function.
                     None if is_wall_clock_replaced() else context.time_remaining(),
                     self._leader_for(caller, context),
                 )
@@ -337,6 +375,11 @@ class RaftServicer(RaftServiceServicer):
         calls: set[asyncio.Task[object]],
         work: Callable[[], Awaitable[A]],
     ) -> A:
+        """Run `work`, and convert its exception to a gRPC status.
+
+        Args:
+            calls: has the current task until the task ends, so that `close` can wait for it.
+        """
         task = asyncio.current_task()
         assert task is not None
         calls.add(task)

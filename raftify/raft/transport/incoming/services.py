@@ -1,4 +1,27 @@
-"""GrpcRouter: further gRPC methods on a node's client port, with the checks of its own calls."""
+"""GrpcRouter: further gRPC methods on a node's client port, such as the etcd API.
+
+A gRPC server cannot get new methods after its start, but a program adds its gRPC services to a node
+that already runs. These methods also need the roles and limits of the node's own RPCs. So the
+server has a `GrpcRouter` from the start, which looks up each call in a table that `serve` sets and
+clears. An HTTP gateway runs the same methods through `admit` and `call`. A second router, with a
+fixed table, serves the health checks.
+
+For example, a client calls "/etcdserverpb.KV/Put". `admit` checks that the caller may read, and
+counts the call in the budget. `call` reserves bytes, reads the request, and runs the `GrpcMethod`.
+The method calls `check_writer`, writes, and returns the encoded response.
+
+When the block of `serve` ends, the router refuses new calls, gives the running short calls time to
+finish, and then cancels all calls. Refused and cancelled calls get the status UNAVAILABLE.
+
+Invariants:
+
+- No method runs for a caller without the roles of Query. With TLS, a running call ends about a
+  second after its caller has lost them (`recheck.py`).
+- The router does not know which methods write. Each method must call `check_writer` itself.
+- If the response of a write has no room, or if PermissionDenied interrupts a unary write, the
+  caller gets OutcomeUnknown, because the write may have taken effect.
+- An unexpected exception of a method is logged, and the caller gets only the status INTERNAL.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +44,8 @@ from raftify.raft.transport.incoming.budget.accounts import CallKind, ClientCall
 
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0
-#: Calls that are cancelled in one iteration of the event loop. Thousands would delay heartbeats.
+#: The number of calls that are cancelled in one iteration of the event loop. Cancelling thousands
+#: at once would delay heartbeats.
 CANCEL_STEP: Final = 50
 #: The Go client of etcd repeats a write at another member only after UNAVAILABLE with this text.
 _NOT_STARTED_FOR_GO: Final = "there is no connection available"
@@ -37,7 +61,7 @@ class StatusError(Exception):
 
 
 class CallContext(Protocol):
-    """The part of gRPC's context that another protocol implements to make the same calls."""
+    """The part of gRPC's context that a call needs. An HTTP gateway implements it, too."""
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]: ...
     def invocation_metadata(self) -> Any: ...
@@ -64,35 +88,45 @@ class GrpcCall:
         self.auth_context = context.auth_context
         self.invocation_metadata = context.invocation_metadata
         self.peer = context.peer
+        #: Waits while the caller holds many bytes. A stream awaits it before each large message.
         self.wait_for_room = call.wait_for_room
         #: Await it before a unary call builds a response above `Config.max_grpc_message_bytes`.
         self.reserve_large_response = call.reserve_large_response
         #: Await it before expensive work that does not directly follow a `read`.
         self.yield_to_new_calls = call.yield_to_new_calls
-        #: Counts further memory of the call in bytes. A negative size releases it.
+        #: Counts further bytes of the call until the call ends. A negative size releases bytes.
         self.keep = call.keep
-        #: The calls of one caller share it. Hold it while waiting for a resource of all callers.
+        #: A lock that all calls of one caller share. Hold it while waiting for a resource that all
+        #: callers share. Each caller then has only one call in the queue for that resource.
         self.turn = call.account.turn
-        #: Hold it during each concurrent write of a stream, because other callers wait behind them.
+        #: A semaphore that all calls of one caller share. A stream holds it for each write that it
+        #: runs concurrently, because the writes of other callers wait behind those writes.
         self.writes = call.account.writes
-        #: The method has called `GrpcRouter.check_writer`.
+        #: True after the method has called `GrpcRouter.check_writer`.
         self.is_write = False
 
     async def read(self) -> object:
+        """Return the next request. At the end, return a value that is not bytes."""
         return await self._call.read_request(self._context.read)
 
     async def write(self, message: bytes, /) -> None:
+        """Send a response of a stream. Wait while the caller does not read."""
         self._call.hold_response(len(message), has_effect=self.is_write)
         await self._context.write(message)
         self._call.sent()  # not after a cancellation, because gRPC still has the message
 
 
 class GrpcMethod(NamedTuple):
-    """`serve` takes the call and the request, which is empty if it reads a stream itself.
+    """One gRPC method for `GrpcRouter.serve`.
 
-    `is_short` is for a unary method that does not wait for other clients. Its calls start only when
-    there is room for their messages. The calls of other methods can be idle for any time, so they
-    have separate limits.
+    Attributes:
+        serve: takes the call and the encoded request. It returns the encoded response, or None if
+            it has written a stream.
+        reads_stream: `serve` gets an empty request, and reads the requests with `GrpcCall.read`.
+        writes_stream: `serve` sends its responses with `GrpcCall.write`.
+        is_short: the method is unary and does not wait for other clients. Its calls start only when
+            there is room for their messages. The calls of other methods can be idle for any time,
+            so they have separate limits.
     """
 
     serve: Callable[[GrpcCall, bytes], Awaitable[bytes | None]]
@@ -102,6 +136,7 @@ class GrpcMethod(NamedTuple):
 
 
 def _not_started(context: CallContext) -> NodeStopped:
+    """Return the error for a call that had no effect, in the form that its client repeats."""
     if "grpc-go/" in dict(context.invocation_metadata() or ()).get("user-agent", ""):
         return NodeStopped(_NOT_STARTED_FOR_GO)
     return NodeStopped(
@@ -111,6 +146,8 @@ def _not_started(context: CallContext) -> NodeStopped:
 
 
 class _Servicer(Protocol):
+    """The part of `RaftServicer` that a router needs."""
+
     ports: set[int]
 
     def check_writer(self, context: CallContext) -> None: ...
@@ -134,17 +171,20 @@ class GrpcRouter(grpc.GenericRpcHandler):
         methods: Mapping[str, GrpcMethod] | None = None,
     ) -> None:
         self.config = config
-        #: The further port of the running `serve`.
+        #: The address of the HTTP gateway while `serve` runs with one.
         self.gateway: str | None = None
         self._servicer = servicer
         self._admit = admit
         self._logger = logger
         self._methods: Mapping[str, GrpcMethod] = methods or {}
         self._fixed_paths = frozenset(self._methods)
+        #: The running calls, by their task.
         self._calls: dict[asyncio.Task[object], ClientCall] = {}
         #: The unary calls that were cancelled after they had begun to write.
         self._interrupted_writes: set[asyncio.Task[object]] = set()
+        #: Is set when the last running call has ended.
         self._idle = asyncio.Event()
+        #: True while `serve` waits for the short calls at its end.
         self._is_draining = False
 
     def check_writer(self, call: GrpcCall) -> None:
@@ -172,7 +212,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
             raise ConfigError("this node has further services already: add them only once")
         if gateway and (warning := check_protected(self.config, [gateway])):
             self._logger.warning("%s", warning)
-        if gateway:  # so that the node can close its connections that do not read
+        if gateway:  # so that the node can disconnect clients of the gateway that do not read
             self._servicer.ports.add(Address.parse(gateway).port)
         self._methods, self.gateway = methods, gateway
         try:
@@ -201,10 +241,14 @@ class GrpcRouter(grpc.GenericRpcHandler):
 
     @contextmanager
     def admit(self, context: CallContext, path: str = "") -> Iterator[None]:
-        """Check and count a call of the current task. Raises RaftifyError or StatusError.
+        """Check the caller, and count the call of the current task. Run `call` inside the block.
 
         Args:
-            path: that of the following `call`. Without one, the call counts as short.
+            path: the path that `call` will get. Without a path, the call counts as short.
+
+        Raises:
+            RaftifyError: the call is refused or interrupted, or the block has raised this error.
+            StatusError: the block has raised this error, or an unexpected exception.
         """
         task, method = asyncio.current_task(), self._find(path)
         assert task is not None
@@ -217,7 +261,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         except asyncio.CancelledError:
             if self._methods:
                 raise
-            task.uncancel()
+            task.uncancel()  # `close` has cancelled the call
             raise NodeStopped("this node is stopping") from None
         except (RaftifyError, StatusError) as error:
             if isinstance(error, PermissionDenied) and task in self._interrupted_writes:
@@ -263,12 +307,13 @@ class GrpcRouter(grpc.GenericRpcHandler):
         return self._methods.get(path) or self._methods.get(path.rpartition("/")[0])
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+        """Return the handler for a new call, or None to leave it to others. gRPC calls this."""
         method = self._find(details.method)
         if self._fixed_paths:
             if details.method not in self._fixed_paths:
                 return None
         elif method is None and details.method.startswith(("/raftify.", "/grpc.")):
-            return None  # these callers use UNIMPLEMENTED to detect features
+            return None  # clients of these gRPC services detect features by UNIMPLEMENTED
         is_stream = method is None or method.writes_stream
         serve = drop_references(partial(self._serve_grpc, details.method, is_stream=is_stream))
         if is_stream:

@@ -1,4 +1,24 @@
-"""Receives snapshots: writes checked chunks to a file, then passes the message to the node."""
+"""SnapshotReceiver: writes a received snapshot to a file, then passes its message to the node.
+
+A snapshot can be larger than memory, so its Raft message has only a descriptor with the size and
+the checksum of a file. The file follows in chunks on the stream InstallSnapshot. The core must not
+see the message before the file is complete, because the core may then replace its log with the
+snapshot.
+
+For example, the leader sends a snapshot at index 900. The first chunk has the message. The receiver
+checks its sender and its size, and asks the node for a `SnapshotSink`. It checks the offset and the
+checksum of each chunk, and writes the chunk on a thread. At the end, it compares the size and the
+checksum of the whole file, finishes the sink, and passes the message to the node. The receipt tells
+the leader that the file has arrived, not that the node has installed it.
+
+Invariants:
+
+- The node gets the message only if the file is complete and the sender's handshake is still valid.
+- The file of a failed or cancelled transfer is deleted.
+- One thread writes all files, so the event loop never waits for the disk, and an `abort` cannot
+  overtake a `write`.
+- A transfer fails after 15 s without a chunk, or after `Config.snapshot_timeout` in total.
+"""
 
 from __future__ import annotations
 
@@ -25,10 +45,7 @@ _THREAD_GRACE: Final = 0.5
 
 
 class SnapshotReceiver:
-    """Receives snapshots for `service`. The file of a failed transfer is deleted.
-
-    One thread writes all files, so an `abort` cannot overtake a `write`.
-    """
+    """Receives the snapshots for one node."""
 
     def __init__(self, service: PeerService, config: Config, logger: logging.Logger) -> None:
         self._service = service
@@ -124,6 +141,7 @@ class IncomingSnapshot:
         self._sink = service.create_snapshot_sink(snapshot)
 
     def write(self, chunk: pb.SnapshotChunk) -> None:
+        """Check `chunk` and append its data. Raises MalformedMessage for a wrong chunk."""
         data = chunk.data
         if chunk.offset != self._size:
             raise MalformedMessage(
@@ -141,6 +159,7 @@ class IncomingSnapshot:
         self._crc32 = zlib.crc32(data, self._crc32)
 
     def finish(self) -> None:
+        """Complete the file. Raises MalformedMessage if it does not match the descriptor."""
         expected, received = self._descriptor, (self._size, self._crc32)
         if received != (expected.size_bytes, expected.crc32):
             raise MalformedMessage(
@@ -158,6 +177,7 @@ class IncomingSnapshot:
 async def _read_header(
     requests: AsyncIterator[pb.SnapshotChunk], handshake: Handshake, to_id: int
 ) -> tuple[Message, pb.SnapshotChunk]:
+    """Return the checked Raft message, and the first chunk, which can also have data."""
     first = await _next(requests)
     if first is None:
         raise MalformedMessage("received a snapshot without a header")
@@ -167,6 +187,7 @@ async def _read_header(
 
 
 async def _next(requests: AsyncIterator[pb.SnapshotChunk]) -> pb.SnapshotChunk | None:
+    """Return the next chunk, or None at the end of the stream."""
     try:
         async with asyncio.timeout(_CHUNK_TIMEOUT):
             return await anext(requests, None)

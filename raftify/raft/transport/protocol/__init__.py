@@ -1,1 +1,1 @@
-"""The table of RPCs, the handshake and the authorization. The simulation uses them, too."""
+"""The unary RPCs, the handshake and the authorization. The simulation uses them, too."""

@@ -1,4 +1,21 @@
-"""Decides whether a caller may make a call. The gRPC server and the simulation both use it."""
+"""Decides whether a caller may make a call. The gRPC server and the simulation both use it.
+
+There are two steps, so that a node does not read the request of a caller without rights.
+`authorize` needs only the metadata and the certificate. It checks that the call is for this cluster
+and node, asks the node for the caller's role, and compares that with `Rpc.roles`. `check_request`
+then checks the rights that depend on the contents of the request.
+
+For example, a new machine with a member certificate calls ChangeConfig. Its role is "non-member",
+which this RPC allows, so `authorize` passes. `check_request` then refuses each change other than
+the addition of that machine.
+
+Invariants:
+
+- A caller has the role "member" only after the node has verified its handshake.
+- Only a member can make a request in the name of a client. For all other callers, the verified name
+  replaces the owner in the session header of a proposal.
+- A member sends Raft messages and asks for snapshot turns only with its own node id.
+"""
 
 from __future__ import annotations
 
@@ -72,23 +89,31 @@ def certified_handshake(handshake: Handshake, certified: VerifiedCaller) -> Hand
 
 
 def caller_of(item: pb.ProposeItem, sender: Caller, *, is_member: bool) -> Caller:
-    """Return the caller of a request from `sender`. Only a member can name another one."""
+    """Return the caller of a request that `sender` has sent.
+
+    A member that forwards a request names the client in `item`. For other senders, that name is not
+    trusted, and the caller is `sender`.
+    """
     if is_member and item.HasField("client_name"):
         return Caller(item.client_name, item.client_is_administrator)
     return sender
 
 
 def owner_for(sender: VerifiedCaller) -> bytes | None:
-    """Return the owner for the session headers of `sender`. None: a member has written it."""
+    """Return the owner that the session headers in the proposals of `sender` must have.
+
+    Returns None for a member, which has already written the verified owner into the header.
+    """
     return None if sender.node_id else sender.for_service().owner
 
 
 def check_request(
     service: PeerService, rpc: Rpc[Any, Any], request: Any, caller: VerifiedCaller
 ) -> None:
-    """Raise PermissionDenied if the caller makes a request in the name of another node.
+    """Raise PermissionDenied if the contents of `request` exceed the rights of `caller`.
 
-    In a proposal, replace the owner that the caller claims; see `owner_for`.
+    A proposal is changed instead: the verified owner replaces the owner in its session header, so
+    that a client cannot use the session of another client.
     """
     if rpc is PROPOSE and (owner := owner_for(caller)) is not None:
         request.data = with_owner(request.data, owner)

@@ -1,4 +1,27 @@
-"""The handshake in gRPC metadata, and the validation of received messages."""
+"""The handshake in gRPC metadata, and the validation of received Raft messages.
+
+An address does not identify a node. After a mistake in a configuration, or a reused IP address, a
+call can reach another node or another cluster. A Raft message from there could depose a leader or
+overwrite a log. So each call between nodes begins with a `Handshake`: the cluster, the ids of both
+ends, the caller's feature levels, and two proofs. A client sends only the fields that it knows, and
+the receiver checks only those.
+
+A proof is an HMAC whose key is a store id, which only the members know. For example, node 2 calls
+node 1. `sender_proof` uses the store id of node 2, and node 1 compares it with its membership. If
+node 2 has just joined, node 1 may not know that store id yet. So node 2 also sends
+`receiver_proof`, which uses the store id of node 1. Each proof covers both node ids, so node 1
+cannot use it at node 3.
+
+This module writes and reads the metadata, computes the proofs, and checks the feature levels and
+the target of a client's call. `node/service/authentication.py` decides whether to believe the
+proofs.
+
+Invariants, after `check_messages` or `check_snapshot` has passed:
+
+- Each message is from the node of the handshake, and for this node.
+- No message has a type that a node sends only to itself.
+- A snapshot message comes only with InstallSnapshot, which also carries its file.
+"""
 
 from __future__ import annotations
 
@@ -48,10 +71,12 @@ VERSION_KEY: Final = "raftify-program-version"
 MAX_VERSION_BYTES: Final = 256
 #: In the initial metadata of the response: the id of the node that accepted the handshake.
 ACCEPTED_KEY: Final = "raftify-accepted-by"
-#: Likewise: the size of the largest message that it accepts (`Config.max_grpc_message_bytes`).
+#: The largest message that the sender of the metadata accepts (`Config.max_grpc_message_bytes`). It
+#: is in the initial metadata of a response, and in the request of a stream of proposals or queries.
 LIMIT_KEY: Final = "raftify-max-message-bytes"
 
-#: A node stores the first proof of some members.
+#: Longer proofs are cut. A node stores the first proof of a member whose store id is not in the
+#: membership yet, so the caller must not choose the size.
 _MAX_PROOF_LENGTH: Final = 256
 
 
@@ -68,8 +93,12 @@ def receiver_proof(store_id: str, from_id: int, to_id: int) -> str:
 def rejection_proof(key: str, error: PeerRejected, handshake: Handshake) -> str:
     """Return the proof that a node has answered `handshake` with `error`.
 
-    `key` is the `sender_proof` of that node for the caller. The result covers the caller's proof,
-    so an attacker cannot pass on the answer to its own handshake.
+    Some rejections stop the caller, such as NodeRemoved. So the caller must know that a member has
+    sent them. The proof covers the caller's id and `sender_proof`. An attacker therefore cannot
+    obtain a rejection for a forged handshake, and pass it on to the real node.
+
+    Args:
+        key: the `sender_proof` that the rejecting node would send to the caller.
     """
     is_acked = isinstance(error, NodeRemoved) and error.acked_by_quorum
     caller = f"{handshake.from_id} {handshake.sender_proof}"
@@ -77,7 +106,10 @@ def rejection_proof(key: str, error: PeerRejected, handshake: Handshake) -> str:
 
 
 def is_same_secret(shown: str, secret: str) -> bool:
-    """Compare in constant time. An empty value proves nothing."""
+    """Return True if `shown` equals `secret` and is not empty.
+
+    The comparison takes constant time, so that its duration does not reveal the secret.
+    """
     return bool(shown) and hmac.compare_digest(shown.encode(), secret.encode())
 
 
@@ -232,7 +264,7 @@ def check_caller(metadata: ReceivedMetadata, own: Handshake, *, joins: bool = Fa
 def handshake_of_call(metadata: ReceivedMetadata) -> Handshake | None:
     """Return the handshake of a caller that claims to be a member; None for other callers.
 
-    A joining node does not name the receiver, and sends no proof.
+    A joining node counts as another caller, because it does not name the receiver.
 
     Raises:
         PeerRejected: see `read_handshake`.
@@ -260,11 +292,11 @@ def check_feature_levels(lowest: int, highest: int, *, required: int = MIN_FEATU
 
     Args:
         lowest: the lowest level with which the caller communicates.
-        highest: the highest one.
-        required: the same as `lowest` for this node: the feature level of its cluster.
+        highest: the highest level that the caller's release supports.
+        required: the lowest level with which this node communicates: that of its cluster.
 
     Raises:
-        PeerRejected: they have none. The message names the levels of both.
+        PeerRejected: there is no common level. The message names the levels of both ends.
     """
     if lowest <= MAX_FEATURE_LEVEL and highest >= required:
         return
@@ -280,6 +312,7 @@ def check_feature_levels(lowest: int, highest: int, *, required: int = MIN_FEATU
 
 
 def _number(fields: dict[str, str], key: str) -> int:
+    """Return the field `key` as an unsigned 64-bit number, or raise PeerRejected."""
     if key not in fields:
         raise PeerRejected(f"the handshake is incomplete: {key} is missing")
     text = fields[key]

@@ -1,6 +1,15 @@
-"""The table of unary RPCs: name, messages, handler, default timeout and allowed roles of each.
+"""The unary RPCs: the handler, the default timeout and the allowed roles of each.
 
-`RaftServicer` serves the table, and `RpcClient` (remote_node.py) calls it. To add an RPC:
+The gRPC server, the network for tests and the simulation must serve a call in the same way. So each
+RPC is described once, as an `Rpc`. Its handler converts the protobuf request to a call of
+`NodeApi`, and the result to the response. `Rpc.serve` chooses the timeout, forwards the call to the
+leader if necessary, and checks the size of the response. `authorization.py` checks the roles.
+
+For example, a client sends TransferLeader to a follower, with 5 s left until its deadline. The RPC
+has `for_leader`, so the follower runs the handler with a connection to the leader as its `NodeApi`.
+The timeout is 4.9 s, so that the node's error reaches the client before the deadline.
+
+`RaftServicer` serves all `RPCS`, and `RpcClient` (remote_node.py) calls them. To add an RPC:
 
 1. Define it in raft_service.proto (see protos/) and run `make generate WHAT=protos`.
 2. Add a method to `NodeApi` (interface.py) and implement it in `NodeService` (node/service/).
@@ -64,7 +73,7 @@ class Rpc(Generic[Q, A]):
     """One unary RPC.
 
     Attributes:
-        name: as in raft_service.proto.
+        name: the name of the method in raft_service.proto.
         handler: takes the node, the request and the timeout in seconds. Its annotations give the
             message classes `request` and `response`.
         default_timeout: the `Config` setting that applies if the caller sets no time limit.
@@ -72,7 +81,8 @@ class Rpc(Generic[Q, A]):
         is_mutation: the call may have taken effect if its response is lost.
         has_payload: the request carries an entry, a query or a message, so it may be as large as
             `Config.max_grpc_message_bytes`. Other requests are limited to 256 KiB.
-        any_cluster: serve callers of another cluster with the same name, too.
+        any_cluster: also serve callers of another cluster with the same name. A handshake is
+            ignored, so no caller has the role of a member.
         for_leader: only the leader can process the request. Other members forward it if a client
             sent it.
     """
@@ -94,7 +104,10 @@ class Rpc(Generic[Q, A]):
         object.__setattr__(self, "response", response)
 
     def measure(self, latencies: Latencies, caller: VerifiedCaller) -> AbstractContextManager[None]:
-        """Record the write or the read of a client. A member records the calls that it forwards."""
+        """Return a context that records a client's write or read in the metrics.
+
+        A forwarded call is not recorded here, because the forwarding member records it.
+        """
         if caller.node_id or not any(self is rpc for rpc in (PROPOSE, READ_INDEX, QUERY)):
             return nullcontext()
         return (latencies.write if self.is_mutation else latencies.read).measure()
@@ -124,6 +137,7 @@ class Rpc(Generic[Q, A]):
             timeout = max(min(timeout, with_margin(remaining)), 0.0)
         elif not timeout_ms:
             timeout = getattr(config, self.default_timeout)
+        # A stale or local read is answered by the member that receives it.
         is_for_member = getattr(request, "stale", False) or getattr(request, "local", False)
         if leader is not None and self.for_leader and not is_for_member:
             response = await leader.forward(
@@ -374,4 +388,5 @@ async def SEND_MESSAGE(node: NodeApi, request: pb.SendMessageRequest, timeout: f
 
 
 def _changed(membership: Membership) -> pb.ChangeConfigResponse:
+    """Return the response to a change of the membership, without the secret store ids."""
     return pb.ChangeConfigResponse(membership=membership_to_wire(membership.redacted()))

@@ -1,7 +1,38 @@
 """ClientBudget: limits the calls of clients, and the bytes of their requests and responses.
 
-One rule shares each resource: a caller gets more only while it has less than remains free. So one
-caller gets at most half, and a caller that has nothing is served. See decision 42.
+A request of 10 bytes can have a response of 8 MiB, which stays in memory until the client reads it.
+So a limit for the number of calls does not limit the memory, and one client could take all of it.
+Therefore each caller has an account, and each call has a `ClientCall` that counts its messages. A
+caller is the name in a certificate, or without TLS a connection.
+
+One rule shares calls and bytes: a caller gets more only while it has less than remains free. So one
+caller gets about half, and a second caller half of the rest. A call passes up to three checks:
+
+1. `ClientBudget.admit` counts the call, or refuses it. Each role and kind of call has a capacity.
+2. The size of a message is known only when the message exists. So a short call first reserves the
+   size of its caller's recent messages. Without room it waits; waiting callers are served in
+   rotation. A stream instead waits before its next message while its caller holds a quarter of the
+   budget.
+3. The real request and response count as "held" until gRPC has sent the response. A message without
+   room is dropped. The call fails with Overloaded, or after a write with OutcomeUnknown.
+
+For example, the budget is 128 MiB, and a new client starts 50 queries. The node does not know the
+sizes of this client yet, so each query reserves the largest size, 8 MiB. Eight queries start and 42
+wait. The responses have 1 KiB, so later reservations shrink, and more queries run at a time.
+
+`ClientCall` also applies the time slices of `slices.py`, reports to the watcher of `watcher.py`,
+and limits the running and the forwarded queries of a caller. One response at a time can exceed
+`Config.max_grpc_message_bytes`; it is outside the budget.
+
+Invariants:
+
+- `ClientBudget.held` is the sum of `held` of all accounts. The same is true for reservations.
+- A reservation ends after about one second at the latest, so slow calls do not stop other calls.
+- `ClientCall` drops no message of at most 16 KiB (1 KiB for the request of a long call). The
+  stream of proposals has stricter limits for its items.
+- A member that forwards calls has already applied its budget to them. Here its calls do not wait
+  for room or for a time slice, and only its responses can be dropped.
+- Raft's messages and snapshots do not use the budget.
 """
 
 from __future__ import annotations
@@ -26,12 +57,15 @@ from raftify.raft.transport.incoming.budget.watcher import (
 from raftify.raft.transport.interface import VerifiedCaller
 
 T = TypeVar("T")
-#: A "stream" is a call that waits for a message of `Service.stream`. A "probe" is a health check.
-#: A "long" call is a `GrpcMethod` that can be idle for any time: a watch, or a waiting lock.
-#: "queries" is the stream of queries that each reading client keeps open.
+#: The kinds of calls. Each kind has a separate capacity, so that idle calls cannot displace others.
+#: - "call": a short unary call, or a stream of proposals.
+#: - "stream": a call of ReadStream, which waits for a message of `Service.stream`.
+#: - "probe": a health check.
+#: - "long": a `GrpcMethod` that can be idle for any time, such as a watch or a waiting lock.
+#: - "queries": the stream of queries that each reading client keeps open.
 CallKind = Literal["call", "stream", "probe", "long", "queries"]
 
-#: The calls of all callers of a role, in units of `Config.max_client_calls`.
+#: The limit for the calls of all callers of one role, in units of `Config.max_client_calls`.
 _CAPACITY: Final[dict[CallKind, int]] = {
     "call": 2,
     "stream": 1,
@@ -39,67 +73,83 @@ _CAPACITY: Final[dict[CallKind, int]] = {
     "long": 24,
     "queries": 2,
 }
-#: The part of a connection's calls that can be streams and long calls. Short calls need the rest.
+#: The fraction of a connection's calls that can have the kinds "stream" and "long". A client holds
+#: back calls above the limit of its connection, so its short calls need the rest.
 _LONG_SHARE: Final = 0.8
-#: A call can always hold a message of this size, so that small calls succeed during an overload.
+#: A message of at most this size is accepted without room, so that small calls succeed during an
+#: overload.
 SMALL_BYTES: Final = 16 << 10
-#: The same for the request of a long call, because there are many more of them.
+#: Replaces `SMALL_BYTES` for the request of a long call, because a node accepts many more of those.
 _SMALL_LONG_BYTES: Final = 1 << 10
-#: Seconds after which a reservation ends, so that slow calls do not delay the others for long.
+#: Seconds after which a reservation ends, so that a slow call does not delay waiting calls longer.
 _RESERVATION_SECONDS: Final = 1.0
 #: Seconds between two checks of the reservations and of the process's memory.
 _INTERVAL: Final = 0.1
-#: See `GrpcCall.writes`.
+#: The number of concurrent writes on all streams of one caller; see `GrpcCall.writes`.
 _STREAM_WRITES: Final = 512
-#: Concurrent queries of one caller that can be forwarded. The leader builds all their results.
+#: The number of queries of one caller that a member forwards at a time. The leader does not know
+#: their caller, so it would build all their results at once.
 _RELAYED_QUERIES: Final = 32
 
 
 @dataclass(slots=True, eq=False)
 class _Account:
-    """The share of one caller. `estimate` is the size that its next call reserves."""
+    """The resources that one caller uses, on all its connections."""
 
+    #: The name for the log: that of the certificate, or gRPC's name of the connection.
     name: str
+    #: The caller is a node of the cluster.
     is_member: bool
+    #: The bytes that the next call reserves. It rises at once with a large message, and falls by a
+    #: quarter with each smaller response.
     estimate: int
     slices: TimeSlices
+    #: The number of running calls of all kinds.
     calls: int = 0
+    #: The bytes of the requests and responses that are in memory.
     held: int = 0
+    #: The bytes of the reservations.
     reserved: int = 0
-    #: The proposals of all its streams that have no result yet, and an event for a decrease.
+    #: The number of proposals without a result, on all streams.
     proposals: int = 0
+    #: Is set when `proposals` decreases.
     progress: asyncio.Event = field(default_factory=asyncio.Event)
-    #: The queries of all its streams that have started and have no result yet.
+    #: The number of started queries without a result, on all streams.
     queries: int = 0
+    #: The calls that wait for a reservation, oldest first: the future that wakes the call, the
+    #: call, and the seconds for which its reservation will last.
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
+    #: See `GrpcCall.turn`.
     turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    #: Lets only one call of this caller wait for `ClientBudget.large_response`, or hold it.
     large_response: asyncio.Lock = field(default_factory=asyncio.Lock)
     writes: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_STREAM_WRITES))
     relayed: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_RELAYED_QUERIES))
 
 
 class ClientBudget:
-    """The accounts of all callers of a node. Messages and snapshots of Raft do not use it.
-
-    A caller is the name in a certificate, or without TLS a connection. A member is a caller when it
-    forwards calls. It has applied its own budget to them, so only its responses are limited here.
-    """
+    """The accounts of all callers of a node. The client port and the peer port share one budget."""
 
     def __init__(self, config: Config, logger: logging.Logger) -> None:
         self.config = config
+        #: The bytes of the budget. A quarter of it must have room for the largest message.
         self.limit = max(config.max_client_bytes, 4 * config.max_grpc_message_bytes)
+        #: The bytes that all accounts hold.
         self.held = 0
         self.watcher = MemoryWatcher(config, self.limit, logger)
         self.queue = CallQueue()
         self._reserved = 0
         self._accounts: dict[Hashable, _Account] = {}
+        #: The number of running calls, by (account, kind) and by (role, kind).
         self._calls: Counter[Hashable] = Counter()
         #: The accounts with waiting calls, in the order in which they are served.
         self._waiting: dict[_Account, None] = {}
-        #: The size and the end of each reservation.
+        #: The bytes of each reservation, and the time of the event loop at which it ends.
         self._reservations: dict[ClientCall, tuple[int, float]] = {}
-        #: See `ClientCall.reserve_large_response`, and the call that has it.
+        #: Is held by the one call that may send a response outside the budget; see
+        #: `ClientCall.reserve_large_response`.
         self.large_response = asyncio.Lock()
+        #: The call that has acquired `large_response` most recently.
         self.large_call: ClientCall | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._next_cleanup = 0.0
@@ -107,11 +157,12 @@ class ClientBudget:
     def admit(self, caller: VerifiedCaller, peer: str, kind: CallKind = "call") -> ClientCall:
         """Count a call until the current task ends, which includes the sending of its response.
 
-        Each role has its own capacity for calls, and within a role each `kind`. Idle calls
-        cannot take all calls of a connection, because the client would then hold back short ones.
+        Args:
+            peer: gRPC's name of the connection, such as "ipv4:10.0.0.1:5000".
 
         Raises:
-            Overloaded: too many calls are running.
+            Overloaded: the caller has its share of the calls of this kind, or the connection has
+                too many idle calls.
         """
         name = caller.machine_name or caller.client_name or peer
         account = self._accounts.get(key := (caller, caller.node_id or name))
@@ -149,6 +200,12 @@ class ClientBudget:
         return call
 
     def _check_capacity(self, kind: CallKind, own: int, total: int, of: ClientConnection) -> None:
+        """Raise Overloaded if a caller may not start another call of `kind` on the connection `of`.
+
+        Args:
+            own: the running calls of this kind of the caller.
+            total: the running calls of this kind of all callers with the same role.
+        """
         if own >= _CAPACITY[kind] * self.config.max_client_calls - total:
             raise Overloaded(
                 f"this node already serves {total} client calls of this kind, {own} of them for "
@@ -166,6 +223,10 @@ class ClientBudget:
             self._timer.cancel()
 
     def _check(self) -> None:
+        """End old reservations, run the watcher, and forget unused accounts.
+
+        It repeats every `_INTERVAL` seconds while the budget has accounts.
+        """
         loop = asyncio.get_running_loop()
         now = loop.time()
         self._timer = loop.call_later(_INTERVAL, self._check) if self._accounts else None
@@ -179,11 +240,16 @@ class ClientBudget:
     # -- reservations -----------------------------------------------------------------------
 
     def _has_room(self, account: _Account) -> bool:
+        """Return True if `account` may make another reservation."""
         used = account.reserved + account.held
         return used < self.limit - self._reserved and not self.holds_much(account)
 
     def holds_much(self, account: _Account) -> bool:
-        """Calls wait long before their messages are refused, at a quarter of the budget."""
+        """Return True if the calls of `account` must wait until it has released bytes.
+
+        Calls wait from a quarter of the budget on, but the messages of a single caller are dropped
+        only from half of it. The difference is room for the calls that have already started.
+        """
         return account.held >= self.limit // 4
 
     def is_reserved(self, call: ClientCall, size: int) -> bool:
@@ -191,27 +257,41 @@ class ClientBudget:
         return size <= self._reservations.get(call, (0, 0))[0] and self.held < self.limit
 
     def must_wait(self, account: _Account) -> bool:
+        """Return True if a new call of `account` has no room, or would overtake waiting calls."""
         return not account.is_member and (bool(account.waiting) or not self._has_room(account))
 
     def reserve(self, call: ClientCall, seconds: float) -> None:
+        """Reserve the caller's estimate for `call`, without a check of the room.
+
+        The reservation lasts for `seconds`, and replaces an earlier one of `call`.
+        """
         self.release(call, wake=False)
+        # The minimum limits the number of calls that start at once, in case their responses are
+        # much larger than the estimate.
         size = max(call.account.estimate, self.limit // 256)
         call.account.reserved += size
         self._reserved += size
         self._reservations[call] = size, asyncio.get_running_loop().time() + seconds
 
     def multiply(self, call: ClientCall, wanted: int) -> tuple[int, int]:
-        """Repeat the reservation of `call` up to `wanted` times; return the number and the size."""
+        """Enlarge the reservation of `call` so that it covers up to `wanted` queries.
+
+        Returns:
+            The number of queries that have room, at least 1, and the bytes that each has reserved.
+        """
         account, (size, _) = call.account, self._reservations.get(call, (0, 0))
+        # A member makes no reservations. The reservation of a client may have ended already.
         if not size:
             return wanted if account.is_member else 1, 0
         room = self.limit - self._reserved - account.reserved - account.held
-        count = max(min(wanted, 1 - -room // (2 * size)), 1)  # the rule of `_has_room`
+        # This is the rule of `_has_room` for many reservations. Each takes `2 * size` from `room`:
+        # the caller has `size` more, and `size` less is free. The division rounds up.
+        count = max(min(wanted, 1 - -room // (2 * size)), 1)
         self.resize(call, (count - 1) * size)
         return count, size
 
     def resize(self, call: ClientCall, change: int) -> None:
-        """Change the size of the reservation of `call`, unless it has ended."""
+        """Add `change` bytes to the reservation of `call`, unless the reservation has ended."""
         if (reservation := self._reservations.pop(call, None)) is not None:
             if size := reservation[0] + change:
                 self._reservations[call] = size, reservation[1]
@@ -221,6 +301,7 @@ class ClientBudget:
                 self.wake()
 
     async def wait_and_reserve(self, call: ClientCall, seconds: float) -> None:
+        """Wait until `wake` has made a reservation of `seconds` for `call`."""
         granted = asyncio.get_running_loop().create_future()
         call.account.waiting.append(waiter := (granted, call, seconds))
         self._waiting[call.account] = None
@@ -232,6 +313,7 @@ class ClientBudget:
             raise
 
     def release(self, call: ClientCall, *, wake: bool = True) -> None:
+        """End the reservation of `call`, if it has one."""
         size, _ = self._reservations.pop(call, (0, 0))
         call.account.reserved -= size
         self._reserved -= size
@@ -239,7 +321,10 @@ class ClientBudget:
             self.wake()
 
     def wake(self) -> None:
-        """Start waiting calls, one of each caller in turn."""
+        """Make reservations for waiting calls while there is room.
+
+        A caller that is served moves to the end of the queue, so the callers alternate.
+        """
         while account := next(filter(self._has_room, self._waiting), None):
             del self._waiting[account]
             if account.waiting:
@@ -251,7 +336,10 @@ class ClientBudget:
 
 
 class ClientCall:
-    """The bytes of one call or stream. `ClientBudget.admit` creates it."""
+    """Counts the bytes of one call or stream in the account of its caller.
+
+    `ClientBudget.admit` creates it, and calls `end` when the task of the call ends.
+    """
 
     __slots__ = (
         "_budget", "_connection", "_kept", "_request", "_response", "_unit", "account", "is_long",
@@ -272,25 +360,37 @@ class ClientCall:
         self._connection = connection
         self.account = account
         self.peer = peer
-        self._request = self._response = self._kept = self._unit = 0
+        #: The held bytes of the latest request, of the unsent responses, and of `keep`.
+        self._request = self._response = self._kept = 0
+        #: The bytes that each query has reserved, in an object from `reserve_queries`.
+        self._unit = 0
 
     @property
     def has_room(self) -> bool:
-        """True if the caller may hold another message."""
+        """True if the caller holds fewer bytes than are free, so it may hold another message."""
         return self.account.held < self._budget.limit - self._budget.held
 
     @property
     def is_far_above_share(self) -> bool:
+        """True if the caller holds over three quarters of the budget.
+
+        Small messages are accepted without room, so they can add up to this. A stream of the caller
+        then ends with Overloaded at its next batch.
+        """
         return self.account.held > self._budget.limit * 3 // 4
 
     def _accepts(self, size: int, small: int = SMALL_BYTES) -> bool:
+        """Return True if a message of `size` bytes may stay in memory."""
         if size <= small or self.has_room or self._budget.is_reserved(self, size):
             return True
-        self._budget.watcher.traffic += size
+        self._budget.watcher.traffic += size  # a dropped message can remain as garbage
         return False
 
     def add(self, size: int) -> None:
-        """Count `size` bytes, also after the end of the call. A negative size releases them."""
+        """Count `size` bytes as held. A negative size releases bytes.
+
+        The end of the call does not release these bytes, because a proposal can outlast its stream.
+        """
         self.account.held += size
         self._budget.held += size
         if size < 0:
@@ -304,6 +404,11 @@ class ClientCall:
         self.add(size)
 
     def refusal(self, *, has_effect: bool = False) -> RaftifyError:
+        """Return the error for a message without room.
+
+        Args:
+            has_effect: the message is the response to a write that was executed.
+        """
         reason = (
             f"this node holds {self.account.held >> 20} MiB of this caller's requests and "
             "responses (Config.max_client_bytes): use fewer concurrent calls"
@@ -313,10 +418,10 @@ class ClientCall:
         return Overloaded(reason)
 
     async def reserve(self) -> None:
-        """Wait for room for a short call, whose messages have an unknown size.
+        """Reserve bytes for the messages of a short call. Wait until there is room.
 
         Raises:
-            Overloaded: there was none within `Config.proposal_timeout`.
+            Overloaded: there was no room within `Config.proposal_timeout`.
         """
         budget = self._budget
         if budget.must_wait(self.account):
@@ -331,11 +436,14 @@ class ClientCall:
     async def reserve_queries(self, wanted: int) -> tuple[ClientCall, int]:
         """Like `reserve`, for up to `wanted` queries of a stream.
 
-        Returns their number, and the object for `hold_result` and `end_queries`.
+        Returns:
+            A new `ClientCall` that owns the reservation, and the number of queries that may start.
+                Call `hold_result` and `end_queries` on that object.
 
         Raises:
-            Overloaded: also if the caller has half of the node's places for reads. Reservations do
-                not limit slow queries, because they end.
+            Overloaded: there was no room in time, or the running queries of the caller have reached
+                half of `Config.max_pending_requests`. Slow queries need this second limit, because
+                their reservations end after a second.
         """
         part = ClientCall(self._budget, self.account, self._connection, self.peer, is_long=False)
         await part.reserve()
@@ -348,7 +456,7 @@ class ClientCall:
         return part, count
 
     def hold_result(self, size: int) -> bool:
-        """Count the result of a query until `add` releases it, or return False without room."""
+        """Count the result of a query until `add` releases it. Return False if it has no room."""
         self.account.estimate = max(self.account.estimate, size)
         if is_accepted := self._accepts(size):
             self.add(size)
@@ -360,13 +468,15 @@ class ClientCall:
         self._budget.resize(self, -count * self._unit)
 
     async def reserve_large_response(self) -> None:
-        """Wait until this call has the node's only place for `Config.max_response_bytes`.
+        """Wait until this call may send a response of up to `Config.max_response_bytes`.
 
-        The callers take turns. The place is outside the budget, so that the other calls of the
-        caller continue. The end of the call releases it.
+        Only one call of the node at a time has this right, until that call ends. Only one call of
+        each caller waits in the node's queue, so the callers alternate. The response does not count
+        for the budget, so the other calls of the caller continue.
 
         Raises:
-            Overloaded: the wait was longer than the time in which a client must read a response.
+            Overloaded: the wait took one and a half times `UNREAD_SECONDS`. That is long enough for
+                the watcher to disconnect one client that does not read its response.
         """
         budget, task = self._budget, asyncio.current_task()
         assert task is not None
@@ -381,7 +491,13 @@ class ClientCall:
         budget.large_call = self
 
     async def wait_to_relay(self) -> None:
-        """Wait until a query may be forwarded. Raises Overloaded after `proposal_timeout`."""
+        """Wait until the current task may forward a query to the leader; see `_RELAYED_QUERIES`.
+
+        The query counts until the task ends.
+
+        Raises:
+            Overloaded: the wait took `Config.proposal_timeout`.
+        """
         relayed, task = self.account.relayed, asyncio.current_task()
         assert task is not None
         try:
@@ -394,35 +510,43 @@ class ClientCall:
         task.add_done_callback(lambda _: relayed.release())
 
     async def wait_for_room(self) -> None:
-        """Wait before a stream reads or builds its next message.
+        """Wait while the caller holds a quarter of the budget.
 
-        Reservations alone do not stop it, so that slow queries delay no renewal and no watch.
+        A stream calls this before it reads or builds its next message. The reservations of the
+        caller do not start such a wait, so that its slow queries delay no lease renewal and no
+        watch.
         """
         while self._budget.holds_much(self.account) and not self.account.is_member:
-            # The short reservation keeps all waiting streams from continuing at the same time. It
-            # is an estimate, so the streams before this one can have used up the room again.
+            # The short reservation keeps all waiting streams from continuing at the same time. Its
+            # size is only an estimate, and the streams that were woken earlier can have used more.
+            # So the loop checks again.
             await self._budget.wait_and_reserve(self, _INTERVAL / 2)
 
     async def wait_for_slice(self) -> None:
-        """Wait before a request is decoded or started, if its caller has blocked the event loop.
-
-        Otherwise a hundred streams with expensive requests would block it for seconds.
-        """
+        """Wait for a time slice of the caller. Call it before a request is decoded or started."""
         if not self.account.is_member:
             await self.account.slices.wait()
 
     async def yield_to_new_calls(self) -> None:
-        """Wait before further work of a running call, if its caller has many new calls waiting."""
+        """Wait for a time slice, but only while the caller floods gRPC's queue of new calls.
+
+        A running call does this before further work, so that the event loop has time for that
+        queue.
+        """
         if self._budget.queue.is_flooded_by(self.account.slices):
             await self.wait_for_slice()
 
     async def read(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Return the result of `read`: a message, or a value that is not bytes at the end."""
+        """Return the next message from `read`, in a time slice of the caller.
+
+        At the end of the stream, the result is not bytes. The watcher learns that the message has
+        left gRPC, but the account does not count the message; `read_request` does that.
+        """
         connection = self._connection
         connection.reads += 1
         try:
             message = await read()
-            await self.wait_for_slice()  # meanwhile, the message counts as incomplete
+            await self.wait_for_slice()  # meanwhile, the watcher counts it as incomplete
         finally:
             connection.reads -= 1
         if isinstance(message, bytes):
@@ -430,7 +554,11 @@ class ClientCall:
         return message
 
     async def read_request(self, read: Callable[[], Awaitable[T]]) -> T:
-        """Also count the request until the next one, or the end of the call. Raises Overloaded."""
+        """Like `read`, and count the request as held until the next one or the end of the call.
+
+        Raises:
+            Overloaded: the request has no room.
+        """
         message = await self.read(read)
         size = len(message) if isinstance(message, bytes) else 0
         small = _SMALL_LONG_BYTES if self.is_long else SMALL_BYTES
@@ -443,7 +571,12 @@ class ClientCall:
         return message
 
     def hold_response(self, size: int, *, has_effect: bool = False) -> None:
-        """Count a response until `sent`, or the end of the call. Raises `refusal`."""
+        """Count a response as held until `sent`, or until the end of the call.
+
+        Raises:
+            Overloaded: the response has no room.
+            OutcomeUnknown: the same with `has_effect`, which means that a write was executed.
+        """
         if self._budget.large_call is self:
             self._budget.watcher.traffic += size
             self._budget.watcher.unread[self] = asyncio.get_running_loop().time()
@@ -455,7 +588,7 @@ class ClientCall:
         self.sending(size)
 
     def sending(self, size: int) -> None:
-        """Like `hold_response`, but never refuse it."""
+        """Like `hold_response`, but never refuse the response."""
         account = self.account
         account.estimate = max(self._request + size, account.estimate * 3 // 4)
         self._connection.on_response(size)
@@ -465,11 +598,13 @@ class ClientCall:
         self.add(size)
 
     def sent(self) -> None:
+        """Release the responses and the reservation, because gRPC has sent the responses."""
         self._budget.watcher.unread.pop(self, None)
         size, self._response = self._response, 0
         self.add(-size)
         self._budget.release(self)
 
     def end(self) -> None:
+        """Release all bytes of the call, except those of `add`."""
         self._response += self._request + self._kept
         self.sent()

@@ -1,7 +1,8 @@
-"""The TCP connections of clients, found among the open files of the process.
+"""The sockets of clients and the memory of the process, as the operating system reports them.
 
-gRPC for Python can neither close a connection nor report the size of its buffers. It also keeps an
-unread response after `abort`. So the node uses the sockets directly; see decision 42.
+gRPC for Python can neither close a connection nor report the size of its buffers, and it does not
+expose its sockets. So `connected_sockets` searches the open files of the process for them.
+`watcher.py` uses these functions; see decision 42.
 """
 
 from __future__ import annotations
@@ -29,13 +30,18 @@ def address_of(peer: str) -> tuple[str, str]:
 
 
 def _plain(host: str) -> str:
+    """Remove the IPv6 prefix of an IPv4 address, and the zone, so that hosts can be compared."""
     return host.removeprefix("::ffff:").partition("%")[0]
 
 
 def connected_sockets(ports: Container[int]) -> Iterator[tuple[tuple[str, str], socket.socket]]:
-    """Yield each socket at the local `ports`, with the address of its other end. Windows has none.
+    """Yield each connected socket at the local `ports`, with the address of its other end.
 
-    The other end is not sufficient, because a host can use one port for several connections.
+    Each socket is a duplicate that is closed when the iteration continues. On Windows, the function
+    yields nothing.
+
+    The address of the other end alone does not identify a socket of the node. A remote host can use
+    the same source port for a connection to another port of the embedding program.
     """
     if sys.platform == "win32":
         return
@@ -43,9 +49,11 @@ def connected_sockets(ports: Container[int]) -> Iterator[tuple[tuple[str, str], 
     with suppress(OSError):
         names = os.listdir("/dev/fd")  # noqa: PTH208 - the names are numbers
     for number in map(int, names):
-        # Other threads close files, and reuse their numbers. A duplicate remains the same socket.
+        # Another thread can close a file and reuse its number at any time. `fromfd` makes a
+        # duplicate, which remains the same socket between the check and its use.
         with suppress(OSError):
-            # The node has no blocking sockets. Except on Linux, `fromfd` could change their mode.
+            # A blocking socket belongs to the embedding program. It is skipped, because `fromfd`
+            # could change its mode on systems other than Linux.
             if stat.S_ISSOCK(os.fstat(number).st_mode) and not os.get_blocking(number):
                 with socket.fromfd(number, socket.AF_INET6, _TYPE) as found:
                     peer = found.getpeername()
@@ -72,7 +80,7 @@ def free_memory() -> None:
 
 
 def resident_bytes() -> int:
-    """Return the memory of the process without mapped files; 0 except on Linux."""
+    """Return the bytes of the process in RAM, without mapped files; 0 except on Linux."""
     if sys.platform == "win32":
         return 0
     with suppress(OSError), open("/proc/self/statm", "rb", buffering=0) as file:  # noqa: PTH123

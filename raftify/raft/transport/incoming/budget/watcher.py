@@ -1,4 +1,32 @@
-"""MemoryWatcher: limits the memory that clients occupy inside gRPC and in reference cycles."""
+"""MemoryWatcher: limits the memory that clients occupy inside gRPC and in reference cycles.
+
+The accounts of `accounts.py` count only the messages that a handler sees, and cannot free a message
+that gRPC has. `ClientBudget` calls `MemoryWatcher.check` ten times per second for three cases:
+
+1. Unread responses. gRPC keeps a response until the client reads it, also after `abort`. If a
+   response above 16 KiB is not sent within 60 s, the watcher closes the TCP connection.
+2. Incomplete requests. gRPC shows a request only when its last byte has arrived. The watcher
+   estimates these bytes for each connection: the bytes that the socket has received, minus the
+   requests that gRPC has delivered and the overhead of HTTP/2. If the sum for all connections
+   exceeds the budget, the watcher closes connections of the caller with the most such bytes.
+3. Garbage. Failed calls leave their messages in reference cycles. If the process has grown by the
+   size of the budget while clients transferred as much in large messages, the watcher runs the
+   garbage collector.
+
+For example, the budget is 128 MiB. A client opens 20 streams on one connection, and sends 7 MiB of
+a request on each, but never the last byte. Its account holds nothing. The process grows, so the
+watcher examines the sockets. That connection has received 140 MiB that gRPC has not delivered, so
+the watcher logs a warning and closes it.
+
+Invariants:
+
+- The watcher closes only connections at the node's ports. Calls of members cause no disconnect.
+- It searches for incomplete requests only after the process has grown by an eighth of the budget,
+  or the number of connections has more than doubled. The search reads all open files, so it is
+  slow.
+- Its garbage collections take at most 5 % of the time.
+- Cases 2 and 3 work only on Linux, and case 1 does not work on Windows; see `sockets.py`.
+"""
 
 from __future__ import annotations
 
@@ -15,24 +43,29 @@ from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import STREAM_WINDOW_BYTES
 from raftify.raft.transport.incoming.budget import sockets
 
-#: Seconds in which a client must read a larger response.
+#: Seconds in which a client must read a response that is larger than `accounts.SMALL_BYTES`.
 UNREAD_SECONDS: Final = 60.0
-#: The sockets are examined when the process has grown by this part of the budget.
+#: The sockets are examined when the process has grown by this fraction of the budget.
 _GROWTH: Final = 1 / 8
-#: The largest part of the time that `_collect_garbage` uses.
+#: The largest fraction of the time that `_collect_garbage` uses.
 _COLLECTION_SHARE: Final = 0.05
-#: Estimated bytes of HTTP/2 and TLS for a call, for a message, and for the pings of a second.
+#: Estimated bytes that HTTP/2 and TLS add on a socket: for each call, for each message, and for the
+#: pings of one second.
 _CALL_FRAMES: Final = 512
 _MESSAGE_FRAMES: Final = 128
 _PING_FRAMES: Final = 128
 
 
 class _Account(Protocol):
+    """The part of a caller's account that the watcher needs."""
+
     name: str
     is_member: bool
 
 
 class _Call(Protocol):
+    """The part of a `ClientCall` that the watcher needs."""
+
     peer: str
 
     @property
@@ -41,28 +74,36 @@ class _Call(Protocol):
 
 @dataclass(slots=True, eq=False)
 class ClientConnection:
-    """`explained` is the part of the received bytes that is known to have left gRPC's buffers."""
+    """One TCP connection of a caller, with the numbers for the estimate of incomplete requests."""
 
+    #: The caller of the latest call on this connection.
     account: _Account
+    #: The time of the event loop up to which `explained` includes the pings.
     checked_at: float
+    #: The received bytes that are not in gRPC's buffers any more: delivered requests and overhead.
     explained: int = 0
+    #: The number of running calls.
     calls: int = 0
-    #: The part of `calls` that are streams and long calls.
+    #: The number of those calls that have the kind "stream" or "long".
     long_calls: int = 0
+    #: The number of those calls that are reading a request.
     reads: int = 0
 
     def on_request(self, size: int) -> None:
+        """Record that gRPC has delivered a request of `size` bytes, which came with overhead."""
         self.explained += size + size // 128 + _MESSAGE_FRAMES
 
     def on_response(self, size: int) -> None:
-        self.explained += size // 1024 + _MESSAGE_FRAMES  # updates of the window
+        """Record the window updates that the client sends while it reads `size` bytes."""
+        self.explained += size // 1024 + _MESSAGE_FRAMES
 
     def on_large_response(self, size: int) -> None:
+        """Like `on_response`, for the response of `ClientCall.reserve_large_response`."""
         self.explained += size // 1024
 
 
 class MemoryWatcher:
-    """The connections of all callers of a node."""
+    """Watches the connections and the memory of a node. `limit` is its budget in bytes."""
 
     def __init__(self, config: Config, limit: int, logger: logging.Logger) -> None:
         self._config = config
@@ -70,17 +111,23 @@ class MemoryWatcher:
         self._logger = logger
         #: The ports at which callers connect. All other sockets belong to the embedding program.
         self.ports: set[int] = set()
+        #: The connections that have made a call, by gRPC's name of their other end.
         self._connections: dict[str, ClientConnection] = {}
-        #: Since when the large response of each call is being sent.
+        #: The calls that are sending a response above `accounts.SMALL_BYTES`, each with the time of
+        #: the event loop at which it began. `ClientCall` adds and removes the entries.
         self.unread: dict[_Call, float] = {}
-        #: The lowest memory of the process since the last examination, and the connections then.
+        #: The lowest memory of the process since the sockets were last examined, in bytes.
         self._resident = sockets.resident_bytes()
+        #: The number of connections after that examination.
         self._known_connections = 0
-        #: Since the last `_collect_garbage`: the bytes of large messages, and the lowest memory.
-        self.traffic, self._lowest = 0, self._resident
+        #: The bytes of large messages since the last garbage collection. `ClientCall` adds them.
+        self.traffic = 0
+        #: The lowest memory of the process since the last garbage collection, in bytes.
+        self._lowest = self._resident
         self._next_collection = 0.0
 
     def on_call(self, peer: str, account: _Account) -> ClientConnection:
+        """Record a new call on the connection that gRPC names `peer`; return the connection."""
         if (connection := self._connections.get(peer)) is None:
             now = asyncio.get_running_loop().time()
             connection = self._connections[peer] = ClientConnection(account, now)
@@ -89,6 +136,7 @@ class MemoryWatcher:
         return connection
 
     def check(self, now: float) -> None:
+        """Handle unread responses, incomplete requests and garbage. `now` is the loop's time."""
         if late := [call for call, since in self.unread.items() if since + UNREAD_SECONDS < now]:
             for call in late:
                 del self.unread[call]
@@ -97,16 +145,19 @@ class MemoryWatcher:
         resident = sockets.resident_bytes()
         self._resident = min(self._resident, resident)
         has_grown = resident > self._resident + self._limit * _GROWTH
+        # gRPC does not report the end of a connection, and only an examination forgets closed
+        # connections. So many new connections cause an examination, too.
         if has_grown or len(self._connections) > 2 * self._known_connections + 64:
             self._resident = resident
             self._limit_incomplete(self._incomplete_bytes(now))
         self._collect_garbage(resident, now)
 
     def _collect_garbage(self, resident: int, now: float) -> None:
-        """Free the messages of failed calls, if the process has grown beside large messages.
+        """Free the messages of failed calls, if the process has grown during large transfers.
 
-        They stay in reference cycles, also inside gRPC. Python starts a collection after a number
-        of objects, not of bytes, so they could use gigabytes.
+        These messages stay in reference cycles, also inside gRPC. Python starts a collection after
+        a number of objects, not of bytes, so the messages could use gigabytes. Growth without large
+        messages has another cause, such as the state, and starts no collection.
         """
         self._lowest = min(self._lowest, resident)
         has_grown = resident - self._lowest > max(self._limit, self._lowest // 4)
@@ -114,10 +165,11 @@ class MemoryWatcher:
             start = time.perf_counter()
             sockets.free_memory()
             self._next_collection = now + (time.perf_counter() - start) / _COLLECTION_SHARE
-            self.traffic, self._lowest = 0, sockets.resident_bytes()
+            self.traffic = 0
+            self._lowest = sockets.resident_bytes()
 
     def _incomplete_bytes(self, now: float) -> Counter[str]:
-        """Estimate the bytes of each connection's incomplete requests. Forget closed ones."""
+        """Estimate the bytes of incomplete requests, by connection. Forget closed connections."""
         received: Counter[tuple[str, str]] = Counter()
         for address, found in sockets.connected_sockets(self.ports):
             received[address] += sockets.received_bytes(found)
@@ -129,22 +181,28 @@ class MemoryWatcher:
                 continue
             pings = int((now - connection.checked_at) * _PING_FRAMES)
             not_reading = connection.calls - connection.reads
+            # `most` is the upper bound for gRPC's buffers: one message for each call that reads,
+            # and one HTTP/2 window for each other call.
             most = connection.reads * self._config.max_grpc_message_bytes
             most += not_reading * STREAM_WINDOW_BYTES
-            # Long calls are so many that the unread bytes in their windows count, too.
+            # The windows of short calls are not counted, because the limit for calls bounds them. A
+            # node accepts many more long calls, so the bytes in their windows count.
             short_calls = connection.calls - connection.long_calls
             windows = min(not_reading, short_calls) * STREAM_WINDOW_BYTES
             size = max(min(received[address] - connection.explained - pings, most), 0)
-            connection.explained, connection.checked_at = received[address] - size, now
+            # All other bytes count as explained, so errors of the estimates do not add up.
+            connection.explained = received[address] - size
+            connection.checked_at = now
             if size > windows and not connection.account.is_member:
                 sizes[peer] = size - windows
         self._known_connections = len(self._connections)
         return sizes
 
     def _limit_incomplete(self, sizes: Counter[str]) -> None:
-        """Close the largest connections of the largest callers, until the others fit.
+        """Close connections until the incomplete requests in `sizes` fit into the budget.
 
-        The other connections of a caller stay, because all holders of a secret are one caller.
+        The caller with the most bytes loses its largest connections first. Its other connections
+        stay open, because all programs that have the cluster's secret count as one caller.
         """
         totals: Counter[_Account] = Counter()
         largest_last: dict[_Account, list[str]] = {}
@@ -160,6 +218,7 @@ class MemoryWatcher:
             self._disconnect(peers, account, f"has sent {size >> 20} MiB of incomplete requests")
 
     def _disconnect(self, peers: set[str], account: _Account, reason: str) -> None:
+        """Shut down the sockets of `peers`. gRPC then ends their calls and frees their buffers."""
         self._logger.warning("closing connections of client %s: it %s", account.name, reason)
         addresses = set(map(sockets.address_of, peers))
         for address, found in sockets.connected_sockets(self.ports):
