@@ -164,7 +164,8 @@ def plan_write(state: LogState, batch: WriteBatch, term_of: Callable[[int], int]
             would decrease, or the vote in a term would change.
     """
     committed = state.hard_state.commit
-    discard_all, discard_from = False, None
+    discard_all = False
+    discard_from = None
     if batch.snapshot is not None and not batch.snapshot.is_empty():
         state, discard_all = _install_snapshot(state, batch.snapshot, term_of)
         committed = max(committed, state.compacted_index)
@@ -178,7 +179,8 @@ def plan_write(state: LogState, batch: WriteBatch, term_of: Callable[[int], int]
         )
         if low <= state.last_index:
             discard_from = low
-    last_index, hard_state = entries[-1].index if entries else state.last_index, state.hard_state
+    last_index = entries[-1].index if entries else state.last_index
+    hard_state = state.hard_state
     if batch.hard_state is not None:
         hard_state = _next_hard_state(hard_state, batch.hard_state, last_index)
     membership = state.membership if batch.membership is None else batch.membership
@@ -261,7 +263,8 @@ def plan_recovery(
         last_term: the term of the last entry.
         entries: all entries with a term above `MAX_RECOVERED_TERM`.
     """
-    old, term = state.membership, state.hard_state.term
+    old = state.membership
+    term = state.hard_state.term
     if term > MAX_RECOVERED_TERM:
         term = min(last_term, MAX_RECOVERED_TERM)
     membership = Membership(

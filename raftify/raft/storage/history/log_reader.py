@@ -228,7 +228,8 @@ class LogReader:
             _EntriesReplaced: the node replaced the entry that was yielded last.
         """
         last: Entry | None = None
-        last_txn_id, is_end = 0, False
+        last_txn_id = 0
+        is_end = False
 
         def read(env: Environment, txn: Transaction) -> tuple[Sequence[EntryBlock], int, bool]:
             state = records.read_state(env, txn).state

@@ -273,7 +273,8 @@ def _check_log(
             f"snapshot at {state.snapshot.metadata.index}, committed up to {commit}, last index "
             f"{last}. {RECOVERY_HINT}"
         )
-    first, last_block = last + 1, schema.EntryBlock(last + 1, ())
+    first = last + 1
+    last_block = schema.EntryBlock(last + 1, ())
     with txn.cursor(env.log_db) as cursor:
         if cursor.first():
             first = schema.unpack_key(cursor.key(), env.path)

@@ -143,7 +143,8 @@ def replace_origin(
             return contents  # a simulated file, which is never replaced
         if not current:
             origin.activate()
-        data, state = schema.encode_origins(origins), contents.state
+        data = schema.encode_origins(origins)
+        state = contents.state
         with environment.reserved_space(), environment.writing() as txn:
             checksums = records.put_record(
                 environment, txn, contents.checksums, schema.ORIGIN_KEY, data

@@ -318,9 +318,11 @@ class RecordStorage(StableStorage):
 
     def _append_to_tail(self, view: _View, change: LogChange) -> bool:
         """Store `change` with one flush. Return False if the file or the cache has no room."""
-        tail, encoded = self._tail, encode_entries(change.entries)
+        tail = self._tail
+        encoded = encode_entries(change.entries)
         sizes = [*map(len, encoded)]
-        count, size_bytes = len(tail.entries) + len(sizes), tail.size_bytes + sum(sizes)
+        count = len(tail.entries) + len(sizes)
+        size_bytes = tail.size_bytes + sum(sizes)
         if not EntryCache.can_keep(count, size_bytes, self._cache_bytes):
             return False
         self._is_write_unfinished = True
@@ -386,12 +388,14 @@ class RecordStorage(StableStorage):
             StorageError: the membership does not contain this node, and `address` is empty.
         """
         with self._write_lock:
-            view, identity = self._initialized(), self._identity
+            view = self._initialized()
+            identity = self._identity
             assert identity is not None
             if self._was_copied:
                 identity = replace(identity, store_id=uuid4().hex)
             own = recovered_peer(view.state.membership, identity, address)
-            last_term, entries = self.term(view.state.last_index), self._entries_with_high_terms()
+            last_term = self.term(view.state.last_index)
+            entries = self._entries_with_high_terms()
             change = plan_recovery(view.state, own, uuid4().hex, last_term, entries)
             meta: dict[bytes, bytes | None] = {
                 schema.IDENTITY_KEY: schema.encode_identity(identity),
@@ -401,7 +405,9 @@ class RecordStorage(StableStorage):
             self._tail.stop()  # its records depend on the store id
             with self._env.reserved_space():
                 self._commit(change, meta)
-            self._identity, self._store_ids, self._was_copied = identity, {}, False
+            self._identity = identity
+            self._store_ids = {}
+            self._was_copied = False
 
     def _entries_with_high_terms(self) -> list[Entry]:
         """Return the entries with a term above `MAX_RECOVERED_TERM`. Terms never decrease."""
@@ -479,9 +485,13 @@ class RecordStorage(StableStorage):
             meta: records to write; None deletes one.
             garbage_blocks: delete up to this number of compacted blocks.
         """
-        view, env, tail, state = self._current(), self._env, self._tail, change.state
+        view = self._current()
+        env = self._env
+        tail = self._tail
+        state = change.state
         has_garbage = self._has_garbage or state.compacted_index > view.state.compacted_index
-        meta, mark = {**(meta or {})}, tail.mark()
+        meta = {**(meta or {})}
+        mark = tail.mark()
         if mark != tail.stored_mark:
             meta[schema.TAIL_KEY] = schema.encode_tail_mark(mark)
         self._is_write_unfinished = True
@@ -496,7 +506,8 @@ class RecordStorage(StableStorage):
             for key, data in meta.items():
                 checksums = records.put_record(env, txn, checksums, key, data)
             checksums = records.put_state(env, txn, view.state, state, checksums)
-        self._has_garbage, self._checksums = has_garbage, checksums
+        self._has_garbage = has_garbage
+        self._checksums = checksums
         self._publish(view, change, sizes[len(sizes) - len(change.entries) :])
         tail.on_stored(mark)
         self._is_write_unfinished = False

@@ -159,7 +159,9 @@ class Tail:
         # For example, no space or no free file descriptor. The transaction reports a failed disk.
         with suppress(OSError, StorageError):
             self.file.create(2 * first.ljust(self._half, b"\0"))
-            self._key, self._position, self.may_start = key, len(first), True
+            self._key = key
+            self._position = len(first)
+            self.may_start = True
             self._number += 1
 
     def stop(self) -> None:
@@ -170,7 +172,8 @@ class Tail:
         self, change: LogChange, encoded: Sequence[bytes], sizes: Sequence[int], txn_id: int
     ) -> bool:
         """Write and sync the entries of `change`. Return False if they need a transaction."""
-        size_bytes, first_index = sum(sizes), change.entries[0].index
+        size_bytes = sum(sizes)
+        first_index = change.entries[0].index
         if not (self._key and self.stored_mark.is_open) or size_bytes > self._max_record_bytes:
             return False
         block = schema.pack_block(first_index, encoded, sizes, 0)
@@ -216,7 +219,10 @@ class Tail:
     def on_stored(self, mark: schema.TailMark) -> None:
         """Record that a transaction with `mark` is committed."""
         was_used = mark != self.stored_mark
-        self.stored_mark, self._number, self.entries, self.size_bytes = mark, mark.number, [], 0
+        self.stored_mark = mark
+        self._number = mark.number
+        self.entries = []
+        self.size_bytes = 0
         # The last record must stay until there is a newer one: it shows that the file is current.
         if self._position + self._max_record_bytes > self._half:
             self._position = 0
