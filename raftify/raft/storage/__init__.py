@@ -1,6 +1,10 @@
 """Durable storage of a node: the interface `StableStorage`, `LmdbStorage` and `MemStorage`.
 
-`raftify.raft.storage.rocksdb` contains `RocksDbStorage`, which needs an extra package.
+`raftify.raft.storage.rocksdb` contains `RocksDbStorage`, which needs an extra package. Tools use
+`LogReader` for a log directory, and `ArchiveReader` for an archive of compacted entries.
+
+Begin with `interface.py`, which has the contract with the node. `log_state.py` checks each change
+against the rules of Raft, and `records/store.py` writes it to the disk.
 """
 
 from raftify.raft.storage.history.log_archive import ArchiveReader

@@ -1,8 +1,13 @@
 """Interfaces between `RecordStorage` and the database and files that it uses.
 
 `Environment` is a key-value database with atomic transactions, `Directory` a flat directory of
-files. `LmdbEnvironment`, `RocksEnvironment` and `LocalDirectory` implement them. The simulator
-implements them with a simulated disk, so that it tests the code of `LmdbStorage` without changes.
+files, and `TailFile` the file with the last entries of the log. `LmdbEnvironment`,
+`RocksEnvironment`, `LocalDirectory` and `LocalTailFile` implement them. The simulator implements
+them with a simulated disk, so that it tests the code of `LmdbStorage` without changes.
+
+The module also has the functions that all backends need for the real disk. They sync directories,
+measure the free space, convert an OSError to a StorageError, and remove the permissions of other
+users from the files.
 """
 
 from __future__ import annotations
@@ -44,15 +49,20 @@ RECOVERY_HINT: Final = (
 
 _WRITE_BUFFER_BYTES: Final = 1 << 20
 
-#: A number of bytes that is never reached.
+#: A number of bytes that is never reached. It stands for a missing or unknown limit.
 UNLIMITED: Final = 1 << 62
+#: Only the owner can use a new directory, because the log has the data and the secret store id.
 DIRECTORY_MODE: Final = 0o700
 _GROUP_AND_OTHERS: Final = 0o077
-#: The names that raftify creates in a log directory, and in an archive (with store ids).
+#: The names that raftify creates in a log directory; `records/directory.py` explains them. Only
+#: these names are checked for symbolic links and permissions, because the directory can also have
+#: files of other programs.
 LOG_NAMES: Final = re.compile(
     r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb))(\.new)?(-lock)?|snapshots|old-\d+|CONFLICT"
     r"|restore\.(new|moving)"
 )
+#: The same for an archive: its files, and the subdirectories that are named by a hash of a store
+#: id.
 ARCHIVE_NAMES: Final = re.compile(r"\d{20}-\d{20}\.entries(\.tmp)?|[0-9a-f]{32}")
 
 
@@ -65,7 +75,8 @@ class StorageSpace:
     disk_free_bytes: int
     #: Space that the entries occupy.
     log_bytes: int
-    #: Limit of `log_bytes`, apart from the disk.
+    #: The database's limit for `log_bytes`, such as the map size of LMDB. The disk can fill
+    #: earlier.
     max_log_bytes: int = UNLIMITED
     #: Unused space within the files of the log. It is available for entries, but not for snapshots.
     reusable_bytes: int = 0
@@ -153,11 +164,15 @@ class Environment(Protocol):
         ...
 
     def is_more_than_half_full(self) -> bool:
-        """Return True if deleted records should be removed now instead of with later writes."""
+        """Return True if the database has reached more than half of its size limit.
+
+        A compaction then deletes all compacted entries at once, instead of leaving most of them to
+        later writes.
+        """
         ...
 
     def reader_check(self) -> None:
-        """Release the pages that killed reader processes still reserve."""
+        """Free the pages that are still reserved for reading processes that were killed."""
         ...
 
     def close(self) -> None: ...
@@ -214,7 +229,7 @@ class TailFile(Protocol):
     size_bytes: int
 
     def read(self) -> bytes:
-        """Return the content; nothing if the file does not exist."""
+        """Return the content of the file, or empty bytes if it does not exist."""
         ...
 
     def create(self, data: bytes) -> None:
@@ -222,7 +237,7 @@ class TailFile(Protocol):
         ...
 
     def write(self, offsets: tuple[int, int], data: bytes) -> None:
-        """Write `data` at both offsets of the file that this object has created, then sync it."""
+        """Write `data` at both offsets, then sync the file once. Only allowed after `create`."""
         ...
 
     def sync(self) -> None:
@@ -230,7 +245,10 @@ class TailFile(Protocol):
         ...
 
     def check(self) -> None:
-        """Raise StorageError if the created file was deleted or replaced. For any thread."""
+        """Raise StorageError if the file of `create` was deleted or replaced by another program.
+
+        Can be called from any thread.
+        """
         ...
 
     def remove(self) -> None: ...
@@ -368,10 +386,14 @@ def os_errors(path: Path, action: str) -> Iterator[None]:
 
 
 def restrict(directory: Path, names: re.Pattern[str], logger: logging.Logger) -> None:
-    """Remove the permissions of other users from the `names` in `directory`, or log a warning.
+    """Make the files of raftify in `directory` inaccessible to other users.
 
-    RocksDB and copy programs create files with such permissions. The directory itself keeps its
-    mode if it may have another purpose.
+    RocksDB and copy programs create files that other users can read. This function removes those
+    permissions from each entry that matches `names`, including its contents. If that fails, it logs
+    a warning.
+
+    The directory itself is also restricted, unless it may have another purpose: it has other
+    entries, is a mount point or the working directory, or has the sticky bit like `/tmp`.
     """
     if os.name != "posix":
         return
@@ -406,8 +428,9 @@ def _restrict(path: Path) -> Iterator[OSError]:
         if stat.S_ISDIR(status.st_mode):
             for child in path.iterdir():
                 yield from _restrict(child)
-        # If root runs `raftify-cli recover`, the user of the node must be able to read the files
-        # that RocksDB creates meanwhile.
+        # A file of root in a RocksDB directory of another user keeps its permissions. RocksDB
+        # creates such files while root runs `raftify-cli recover`, and the user of the node must be
+        # able to read them afterwards.
         elif status.st_uid == 0 != path.parent.stat().st_uid and path.parent.suffix == ".rocksdb":
             return
         if status.st_mode & _GROUP_AND_OTHERS and not stat.S_ISLNK(status.st_mode):

@@ -24,8 +24,9 @@ from raftify.raft.wire.records import SnapshotSink
 class StoreIdentity:
     """Identifies the cluster, the node and the store itself.
 
-    Every new store gets a random `store_id`. If a node comes back with the same id but another
-    store, its disk was wiped and its votes are lost, so the other nodes reject it.
+    Every new store gets a random `store_id`. If a node comes back with the same node id but another
+    store id, its disk was wiped and its votes are lost, so the other nodes reject it. The store id
+    is secret, because the node proves its identity with it.
     """
 
     cluster_id: str
@@ -43,14 +44,17 @@ class WriteBatch:
 
     #: A snapshot that was received from the leader. Its file was already written with
     #: `StableStorage.create_snapshot_sink`. The entries up to its index are deleted. The entries
-    #: after it are kept only if the log has an entry with the snapshot's index and term. Its
-    #: membership is stored, and the commit index is raised to its index. If the stored term is
-    #: lower than the snapshot's, it is raised, too, and the vote is cleared.
+    #: after it are kept only if the log has an entry with the snapshot's index and term. The
+    #: snapshot's membership is stored, and the commit index is raised to the snapshot's index. If
+    #: the stored term is lower than the snapshot's, the term is raised, too, and the vote is
+    #: cleared.
     snapshot: Snapshot | None = None
     #: Entries with consecutive indices. All stored entries from the first one's index on are
     #: deleted before these are appended.
     entries: Sequence[Entry] = ()
+    #: The new term, vote and commit index. None keeps the stored ones.
     hard_state: HardState | None = None
+    #: The new membership. None keeps the stored one, or that of `snapshot`.
     membership: Membership | None = None
     #: If False, the write need not be synced before `write` returns: a crash may lose it. It must
     #: still be atomic, and must not become durable before earlier writes.
@@ -62,8 +66,8 @@ class StableStorage(ABC):
 
     It is also the `Storage` that the Raft core reads from. A new store is empty and rejects
     changes until `initialize` was called. The data of the state machine in a snapshot can be large,
-    so it is in a file. `Snapshot.data` is an encoded `SnapshotDescriptor`, which
-    contains the id, size and checksum of this file, and the membership.
+    so it is in a file. `Snapshot.data` is an encoded `SnapshotDescriptor`, which contains
+    the id, size and checksum of this file, and the membership.
 
     Atomicity and durability:
         `initialize`, `write`, `save_snapshot`, `compact` and `save_peer_store_id` are atomic: after
@@ -73,10 +77,10 @@ class StableStorage(ABC):
         that is lost later can break Raft's guarantees.
 
     Threads:
-        The node makes these five calls from one thread, one at a time. All other methods can be
-        called from any thread at any time, also during a write. They see the complete state before
-        the write or after it. The event loop calls most of them directly, so they must not wait
-        for a write.
+        The node makes these five calls and `reclaim_space` from its storage thread, one at a time.
+        All other methods can be called from any thread at any time, also during a write. They see
+        the complete state before the write or after it. The event loop calls most of them directly,
+        so they must not wait for a write.
 
     Exceptions:
         Methods raise StorageError or one of its subclasses. A change that would violate Raft's
@@ -187,8 +191,8 @@ class StableStorage(ABC):
     def was_copied(self) -> bool:
         """Return True if the log was copied or restored from a backup.
 
-        Votes and entries that the node has acknowledged since may be missing, so it must not
-        continue with this log.
+        Votes and entries that the node has acknowledged after the copy was made may be missing. So
+        the node must not continue with this log.
         """
         return False
 
@@ -202,8 +206,8 @@ class StableStorage(ABC):
     def archive_folder(self, path: Path) -> Directory:
         """Return the directory for the archive of compacted entries.
 
-        `path` is `Config.compacted_log_dir`. Only a simulated disk returns something else than the
-        real directory at `path`.
+        `path` is `Config.compacted_log_dir` or a subdirectory of it. The default is the real
+        directory at `path`. The simulation overrides this method to use its simulated disk.
         """
         return LocalDirectory(path)
 
@@ -211,9 +215,10 @@ class StableStorage(ABC):
     def create_snapshot_sink(self, file_id: str = "") -> SnapshotSink:
         """Create a file for the data of a snapshot, and return a writer for it.
 
-        A later `save_snapshot` or `write` stores the snapshot that the file belongs to. If this
-        does not happen, the store must delete the file at some time, but not before a few other
-        snapshots were stored: the file of a received snapshot waits for the storage thread.
+        A later `save_snapshot` or `write` stores the snapshot that the file belongs to. That call
+        may never come, for example if the node rejects a received snapshot. The store must then
+        delete the file at some time. It must keep the file until a few other snapshots were stored,
+        because the `write` of a received snapshot can still be waiting for the storage thread.
 
         If the latest snapshot has a file with the same id, this file is kept. `finish` then raises
         StorageError if the new data is different.
@@ -228,9 +233,10 @@ class StableStorage(ABC):
     def initialize(self, identity: StoreIdentity, membership: Membership) -> None:
         """Store the identity and the initial membership.
 
-        It can be repeated with the same `store_id` while the store has no log and no vote: a new
-        node gets its id when it has found its cluster. Until then, its id is 0, and all other
-        changes raise StorageError: the log would not belong to any member.
+        The call can be repeated with the same `cluster_id` and `store_id` while the store has no
+        log and no vote. This is needed because a new node gets its node id only when it has found
+        its cluster. Until then, the node id is 0. All other changes then raise StorageError,
+        because the log would not belong to any member.
 
         If `membership` has members, the node bootstraps a cluster. The store then contains a
         snapshot at index 1 and term 1 with this membership and an empty state machine, and the hard
@@ -283,7 +289,12 @@ class StableStorage(ABC):
 
     @abstractmethod
     def save_peer_store_id(self, node_id: int, store_id: str) -> None:
-        """Store the proof that another node sent for its store id. An empty one deletes it."""
+        """Store the proof of its store id that the node `node_id` has sent.
+
+        Despite its name, `store_id` is the proof, not the secret id. An empty one deletes the
+        stored proof. The node saves a proof at its first contact with a member whose store id is
+        not in the membership. Another proof from that member later shows that it has lost its disk.
+        """
 
     def reclaim_space(self) -> None:  # noqa: B027 - optional
         """Free the space of all compacted entries now, if `compact` leaves this for later.
@@ -294,8 +305,8 @@ class StableStorage(ABC):
     def final_write(self) -> Callable[[], None] | None:
         """Return a function that does the writes of `close` in advance, or None if there are none.
 
-        The node calls the function on the storage thread, and then `close` on the event loop. The
-        function raises no exception.
+        The node calls `close` on the event loop, which must not wait for the disk. So it first
+        calls this function on the storage thread. The function must not raise an exception.
         """
         return None
 

@@ -1,7 +1,25 @@
 """The log's metadata, and the rules for changing it. All storage backends use this module.
 
-The `plan_*` functions check a change and compute its result without modifying anything. The backend
+A wrong write can break Raft permanently, for example if it replaces a committed entry or stores a
+second vote. The checks against such writes are here, so that no backend has to repeat them. The
+`plan_*` functions check a change and compute its result without modifying anything. The backend
 then only has to store the result atomically.
+
+For example, a log has the entries 1 to 9, and its commit index is 6. A new leader sends other
+entries 8 to 10. `plan_write` returns a `LogChange` that deletes the entries from 8 on and appends
+the three new ones, and whose state has the last index 10. For entries from index 6 on, it raises
+InvariantViolation, because entry 6 is committed.
+
+The other functions compute the first state of a store (`bootstrap_state`), and the state after a
+snapshot of the node, after a compaction, and after `raftify-cli recover`.
+
+Invariants:
+
+- compacted index <= index of the latest snapshot <= commit index <= last index.
+- The log has no gap, and the terms of its entries do not decrease.
+- The commit index and the index of the latest snapshot never decrease.
+- A committed entry is never replaced, the term never decreases, and a vote does not change within
+  its term. The only exception is `plan_recovery`, which lowers the terms that an attack has raised.
 """
 
 from __future__ import annotations
@@ -37,8 +55,9 @@ from raftify.raft.wire.records import SnapshotDescriptor
 #: Index and term of the snapshot with which all initial members of a cluster start.
 BOOTSTRAP_INDEX: Final = 1
 BOOTSTRAP_TERM: Final = 1
-#: `raftify-cli recover` increases the term by this number. The lost nodes can have used later terms
-#: than the survivor, also as fencing tokens for other systems.
+#: `raftify-cli recover` increases the term by this number. The lost nodes can have reached later
+#: terms than the surviving node, and programs can have used those terms as fencing tokens. The
+#: terms of the recovered cluster must be higher than all of them.
 RECOVERY_TERM_STEP: Final = 10**9
 #: Highest term that is kept by `raftify-cli recover`. Elections and a few recoveries do not reach
 #: it, so a higher term comes from an attack.
@@ -47,10 +66,7 @@ MAX_RECOVERED_TERM: Final = 1 << 36
 
 @dataclass(frozen=True, slots=True)
 class LogState:
-    """All durable data of a node except the entries and the identity.
-
-    Invariant: `compacted_index` and the snapshot's index <= commit index <= `last_index`.
-    """
+    """All durable data of a node except the entries, the identity and the proofs of store ids."""
 
     #: Index and term of the last compacted entry. The log starts after it.
     compacted_index: int = 0
@@ -58,6 +74,7 @@ class LogState:
     last_index: int = 0
     hard_state: HardState = field(default_factory=HardState)
     membership: Membership = field(default_factory=Membership)
+    #: The latest snapshot without its file. Its index is 0 if there is none.
     snapshot: Snapshot = field(default_factory=Snapshot)
 
     def raft_state(self) -> RaftState:
@@ -95,14 +112,15 @@ class LogState:
 
 @dataclass(frozen=True, slots=True)
 class LogChange:
-    """The effect of one `WriteBatch`. A backend must store all of it atomically.
+    """A checked change of the log, usually that of one `WriteBatch`.
 
-    Entries up to `state.compacted_index` can be deleted in a later transaction.
+    A backend must store all of it atomically. Only the entries up to `state.compacted_index` can be
+    deleted in a later transaction, because no read returns them any more.
     """
 
     #: The state after the change.
     state: LogState
-    #: Entries to append, after other entries were deleted.
+    #: Entries to append, after the deletions of `discard_all` and `discard_from`.
     entries: Sequence[Entry] = ()
     #: Delete all entries.
     discard_all: bool = False
@@ -137,6 +155,7 @@ def check_can_initialize(
     """
     if existing is None:
         return
+    # A store without a log and a vote has nothing to lose. It can still get its node id.
     is_new = state.last_index == 0 and state.hard_state == HardState()
     is_same = (existing.cluster_id, existing.store_id) == (identity.cluster_id, identity.store_id)
     if is_new and is_same:
@@ -232,9 +251,12 @@ def plan_compaction(state: LogState, first_index: int, term_of: Callable[[int], 
 
 
 def recovered_peer(membership: Membership, identity: StoreIdentity, address: str) -> Peer:
-    """Return the only member after `RecordStorage.recover`. An empty `address` keeps the old one.
+    """Return this node as the only member of the cluster that `RecordStorage.recover` creates.
 
-    Raises StorageError if there is no address.
+    An empty `address` keeps the node's address in `membership`.
+
+    Raises:
+        StorageError: `address` is empty, and `membership` has no address of this node.
     """
     own = membership.peers.get(identity.node_id, Peer(identity.node_id, ""))
     if not (address or own.address):
@@ -254,11 +276,15 @@ def plan_recovery(
 
     All entries count as committed. The new membership has the index of the last entry, so earlier
     membership changes in the log have no effect when the node replays them. The term increases by
-    `RECOVERY_TERM_STEP`. If an attack has raised it, that is added to the term of the last entry.
+    `RECOVERY_TERM_STEP`.
+
+    A term above `MAX_RECOVERED_TERM` comes from an attack, and is not kept. The step is then added
+    to the term of the last entry instead. The terms of the entries and of the snapshot are first
+    lowered to at most `MAX_RECOVERED_TERM`, so that none of them exceeds the new term.
 
     Args:
-        state: the state of the survivor. Its log is not empty.
-        own: the survivor, with its current address and store id.
+        state: the state of the surviving node. Its log is not empty.
+        own: the surviving node, with its current address and store id.
         cluster_uid: unique id of the new cluster.
         last_term: the term of the last entry.
         entries: all entries with a term above `MAX_RECOVERED_TERM`.
@@ -292,6 +318,7 @@ def plan_recovery(
             ),
         ),
     )
+    # `encoded` is a cached encoding that contains the old term.
     changed = [replace(e, term=MAX_RECOVERED_TERM, encoded=None) for e in entries]
     return LogChange(recovered, changed, discard_from=changed[0].index if changed else None)
 
@@ -351,6 +378,7 @@ def _check_not_older(state: LogState, metadata: SnapshotMetadata) -> None:
 
 
 def _check_entries(state: LogState, entries: Sequence[Entry], committed: int) -> None:
+    """Check that `entries` are consecutive, leave no gap, and replace no committed entry."""
     low = entries[0].index
     if [entry.index for entry in entries] != list(range(low, low + len(entries))):
         raise InvariantViolation(f"the {len(entries)} entries to append from {low} on have gaps")
@@ -378,8 +406,9 @@ def _check_terms(entries: Sequence[Entry], term_before: int) -> None:
 def _next_hard_state(old: HardState, new: HardState, last_index: int) -> HardState:
     """Check `new` and return the hard state to store.
 
-    The stored commit index can be lower than the actual one, because it is not always synced. It
-    must not decrease, or the log could start after the commit index when the node restarts.
+    A lower commit index in `new` is no error, because a stored snapshot can have raised the one in
+    `old`. The higher one is kept. Otherwise the log could start after the commit index when the
+    node restarts.
     """
     if new.term < old.term:
         raise InvariantViolation(f"the term would decrease from {old.term} to {new.term}")
@@ -396,7 +425,10 @@ def _next_hard_state(old: HardState, new: HardState, last_index: int) -> HardSta
 
 
 def _at_least(hard_state: HardState, metadata: SnapshotMetadata) -> HardState:
-    """Return `hard_state` with at least the snapshot's index as commit index, and its term."""
+    """Return `hard_state` with the commit index and the term raised to those of a snapshot.
+
+    A raised term has no vote yet.
+    """
     commit = max(hard_state.commit, metadata.index)
     if hard_state.term >= metadata.term:
         return HardState(hard_state.term, hard_state.vote, commit)

@@ -1,4 +1,9 @@
-"""`MemStorage`, a storage in memory for tests and temporary clusters."""
+"""`MemStorage`, a storage in memory for tests and temporary clusters.
+
+It checks each change with `log_state.py`, so it rejects the same changes as the storages on disk.
+Readers take no lock: each change publishes a new `_View`, and a reader uses one view for its whole
+call.
+"""
 
 from __future__ import annotations
 
@@ -37,9 +42,11 @@ class MemStorage(StableStorage):
     def __init__(self) -> None:
         self._identity: StoreIdentity | None = None
         self._store_ids: dict[int, str] = {}
+        #: The data of the finished snapshot files, by file id.
         self._files: dict[str, bytes] = {}
         self._pending = PendingSnapshots()
         self._write_lock = threading.Lock()
+        #: None after `close`.
         self._view: _View | None = _View(LogState(), [], 1)
 
     @classmethod
@@ -117,6 +124,7 @@ class MemStorage(StableStorage):
                 entries, first = _trimmed(entries, first, change.state.compacted_index)
                 if change.discard_from is not None:
                     entries = entries[: change.discard_from - first]
+            # This can extend the list of the old view. Its readers stop at their `last_index`.
             entries += change.entries
             self._view = _View(change.state, entries, first)
             if change.state.snapshot is not view.state.snapshot:
@@ -155,6 +163,7 @@ class MemStorage(StableStorage):
     # -- helpers ----------------------------------------------------------------------------
 
     def _current(self) -> _View:
+        """Return the current view. Raises StorageError if the storage is closed."""
         view = self._view
         if view is None:
             raise StorageError("the storage is closed")
@@ -198,6 +207,7 @@ class MemStorage(StableStorage):
             )
 
     def _set_latest(self, before: Snapshot, after: Snapshot) -> None:
+        """Delete the files that are not needed now that `after` has replaced `before`."""
         old, new = decode_descriptor(before).file_id, decode_descriptor(after).file_id
 
         def remove(file_id: str) -> None:

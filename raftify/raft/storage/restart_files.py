@@ -1,4 +1,18 @@
-"""RestartFiles: the files that a node leaves for its next start (decision 23)."""
+"""RestartFiles: the files that a node leaves for its next start (decision 23).
+
+Both kinds of files are in the directory of the snapshot files:
+
+- The stop snapshot has the state at the last clean stop. The next start restores it, and need not
+  apply the entries up to its index again. It does not replace the latest snapshot, because a
+  rollback to an earlier release may need that one.
+- The empty file `DIVERGED` records that the state of this node differed from the state on which the
+  members agreed.
+
+The log has no descriptor of a stop snapshot, so the file name contains all metadata. For example,
+`120-3-1c291ca3.stop` is the state after the entry with index 120 and term 3, and the crc32 of the
+file is 1c291ca3. If the state has a digest, its 32 hexadecimal digits follow the crc32. One rename
+therefore stores the data and the metadata atomically.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +38,7 @@ def checksum_in_name(name: str) -> int | None:
 
 
 class RestartFiles:
-    """The snapshot of the last clean stop, and the mark of a node whose state has diverged.
+    """The snapshot of the last clean stop, and the file that marks a diverged state.
 
     The log does not refer to these files, so an operator can delete them. All methods can block,
     and raise StorageError.
@@ -41,7 +55,11 @@ class RestartFiles:
         return int(names[-1][1]), int(names[-1][2]), bytes.fromhex(names[-1][4])
 
     def open_stop_snapshot(self) -> BinaryIO:
-        """Open the stop snapshot. Raises StorageCorrupted before a state machine reads bad data."""
+        """Open the stop snapshot, which must exist.
+
+        The whole file is checked first. If it is corrupted, this method raises StorageCorrupted
+        before the state machine has read any data, so the node can still use its latest snapshot.
+        """
         match = self._stop_names()[-1]
         with os_errors(self.path / match[0], "read"):
             size = self._directory.size(match[0])
@@ -72,7 +90,7 @@ class RestartFiles:
         return _DIVERGED_NAME in self._names()
 
     def set_diverged(self, *, has_diverged: bool) -> None:
-        """Set the result of `has_diverged`."""
+        """Create or delete the file `DIVERGED`, and sync the directory."""
         if has_diverged == self.has_diverged():
             return
         with os_errors(self.path / _DIVERGED_NAME, "change"):

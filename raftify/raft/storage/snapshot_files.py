@@ -1,8 +1,24 @@
 """The snapshot files in a log directory: writing, checking, reading and deleting them.
 
-A finished file is called `<file id>.snapshot`, an unfinished one `<file id>.<random>.tmp`. Only the
-file of the latest snapshot, which the log names, is needed. All others are deleted when the
-directory is opened.
+The data of a state machine can be too large for a transaction of the log. So it is in a file, and
+the log stores only a `SnapshotDescriptor` with the file's id, size and checksum. The file and the
+log cannot change in one atomic step. The following order makes a crash at any point harmless. In
+this example, the file `b2` replaces the file `a1`:
+
+1. A `FileSink` writes `b2.<random>.tmp`. Its `finish` syncs the file and renames it to
+   `b2.snapshot`.
+2. The storage calls `check`, and then commits the transaction that stores the new descriptor.
+3. `set_latest` deletes `a1.snapshot`.
+
+A crash leaves files that the log does not name. The next start deletes them (`open`). Step 2 may
+also never come, because the node can reject a received snapshot. `PendingSnapshots` deletes such a
+file after several other snapshots.
+
+Invariants:
+
+- The file that the log names is complete and synced, and its data never changes.
+- That file is deleted only after the log names another one.
+- No reader reaches the end of a corrupted file without an error (`CheckedFile`).
 """
 
 from __future__ import annotations
@@ -27,19 +43,20 @@ if TYPE_CHECKING:
 FINISHED_SUFFIX: Final = ".snapshot"
 UNFINISHED_SUFFIX: Final = ".tmp"
 
-#: A finished file is deleted if this many other snapshots became the latest one in the meantime. A
-#: received snapshot waits only milliseconds for the core and the storage thread.
+#: An unused finished file is deleted when more than this number of other snapshots were stored
+#: after it. A file that is still needed is never that old: a received snapshot waits only
+#: milliseconds for the core and the storage thread.
 _MAX_NEWER_SNAPSHOTS: Final = 8
 _READ_BYTES: Final = 1 << 20
-#: A snapshot file is synced each time after this number of bytes. Otherwise the next sync of the
-#: log can wait until the kernel has written the whole file.
+#: A sink syncs its file each time it has written this number of bytes. Otherwise the next sync of
+#: the log can wait until the kernel has written the whole snapshot.
 _SYNC_BYTES: Final = 8 << 20
 
 _RECOVERY_HINT: Final = (
     "Restore this file from a backup, or move the directory away and start the node with an empty "
     "one: with Raft.open, it receives the data from the other nodes"
 )
-#: Returns a random hexadecimal id of the given number of bytes.
+#: Returns a random hexadecimal id of the given number of bytes. The simulation passes a seeded one.
 MakeId: TypeAlias = Callable[[int], str]
 
 
@@ -53,7 +70,10 @@ class SnapshotFiles:
         self._latest = SnapshotDescriptor()
 
     def open(self, latest: SnapshotDescriptor, *, keep_others: bool = False) -> None:
-        """Create the directory if needed, and delete the other files unless `keep_others` is set.
+        """Prepare the directory at the start of a node. `latest` is the descriptor in the log.
+
+        Creates the directory if needed. Deletes all other finished and unfinished snapshot files,
+        unless `keep_others` is set. The files of `RestartFiles` have other suffixes, and stay.
 
         Raises:
             StorageCorrupted: the file of `latest` is missing or has a wrong size.
@@ -108,7 +128,8 @@ class SnapshotFiles:
     def check(self, descriptor: SnapshotDescriptor) -> None:
         """Check that the file exists and has the size and checksum in `descriptor`.
 
-        The file is read only if it was not written by this process. Raises StorageCorrupted.
+        A sink computes the checksum while it writes. So this method reads the file only if no sink
+        of this object has written it. Raises StorageCorrupted.
         """
         if not descriptor.file_id or descriptor == self._latest:
             return
@@ -161,30 +182,33 @@ class SnapshotFiles:
 
 
 class PendingSnapshots:
-    """Finished snapshot files that do not belong to the latest snapshot, or not yet.
+    """The finished snapshot files that the log does not name yet.
 
-    It limits their number: the node may reject a received snapshot, and then never uses its file.
-    Can be used from any thread.
+    The node may reject a received snapshot, and then never uses its file. The storage does not
+    learn of that. So this class deletes a file that is still unused after `_MAX_NEWER_SNAPSHOTS`
+    other snapshots. Can be used from any thread.
     """
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        # How often the latest snapshot changed.
+        #: The number of calls of `mark_latest`. It measures the age of a file.
         self._changes = 0
-        # `_changes` when the file was added, size in bytes, crc32.
+        #: By file id: the value of `_changes` when the file was added, its size in bytes, its
+        #: crc32.
         self._finished: dict[str, tuple[int, int, int]] = {}
 
     def add(self, file_id: str, size_bytes: int, crc32: int, store: Callable[[], None]) -> None:
         """Call `store` to make a finished file available, and remember the file.
 
-        `mark_latest` waits meanwhile, so that it cannot delete the new file.
+        `mark_latest` waits meanwhile. Otherwise it could delete the new file instead of an outdated
+        one with the same id.
         """
         with self._lock:
             store()
             self._finished[file_id] = (self._changes, size_bytes, crc32)
 
     def size_and_crc32(self, file_id: str) -> tuple[int, int] | None:
-        """Return size in bytes and crc32 of a file, or None if this process did not write it."""
+        """Return size in bytes and crc32 of a file, or None if the file is not pending."""
         with self._lock:
             known = self._finished.get(file_id)
         return known[1:] if known is not None else None
@@ -273,9 +297,10 @@ class FileSink:
 class CheckedFile(io.RawIOBase):
     """A snapshot file that raises StorageCorrupted when its data does not match its checksum.
 
-    This prevents that corrupted data becomes the state of this node or of a follower. Sequential
-    reads compute the checksum on the way, and fail at the end of the file. Before the first seek to
-    another position, the whole file is read and checked.
+    So corrupted data cannot become the state of this node or of a follower. Sequential reads
+    compute the checksum on the way, and fail at the end of the file. A seek to the beginning starts
+    the computation again. A seek to any other position would leave a gap in the computation, so the
+    first such seek reads and checks the whole file.
 
     Errors of the disk are raised as StorageError, so that they are not attributed to the state
     machine that reads the file.
@@ -289,9 +314,10 @@ class CheckedFile(io.RawIOBase):
         self._path = directory.path / name
         self._descriptor = descriptor
         self._file = directory.open(name)
-        # Checksum of the bytes before `_checked`.
+        #: Checksum of the bytes before `_checked`.
         self._crc32 = 0
-        # Position up to which the file was read without gaps; None if the whole file is verified.
+        #: Position up to which the file was read without gaps. None after a seek has verified the
+        #: whole file.
         self._checked: int | None = 0
 
     def readable(self) -> bool:

@@ -1,4 +1,6 @@
-"""The format of a backup file (decision 32). Its parts are, in this order:
+"""The format of a backup file, and the functions that read and check one (decision 32).
+
+A backup is the latest snapshot of a member and the entries after it. Its parts are, in this order:
 
 - `MAGIC`
 - a frame with the `BackupHeader`
@@ -6,8 +8,12 @@
 - the file of the snapshot
 - the SHA-256 of all bytes before
 
-A frame begins with its size and the inverted size, so a damaged size is not used to allocate
-memory.
+The entries come first, because the member can compact them during a long transfer. An open snapshot
+file stays readable.
+
+A frame begins with its size, and the same size with all bits inverted (8 bytes each). The SHA-256
+can only be checked at the end. The second value reveals a damaged size before it is used to
+allocate memory.
 """
 
 from __future__ import annotations
@@ -35,7 +41,8 @@ from raftify.raft.wire.records import SnapshotDescriptor
 MAGIC: Final = b"raftify backup 1\n"
 _FRAME: Final = Struct("<qq")
 _READ_BYTES: Final = 1 << 20
-#: Limit for indexes and node ids. The restored cluster needs higher ones.
+#: Limit for the indexes and node ids in a backup. They have 64 bits, and the restored cluster must
+#: be able to continue with higher numbers.
 _MAX_NUMBER: Final = (1 << 63) - 1
 
 
@@ -44,9 +51,12 @@ class BackupHeader:
     """Describes a backup.
 
     Attributes:
-        node_id, term, time: the member that made it, its term, and its Unix time in seconds.
-        is_stale: no majority has confirmed that it contains all acknowledged writes.
-        snapshot: has the latest membership instead of that of the snapshot, without store ids.
+        node_id, term: the member that made the backup, and its term at that time.
+        time: when the backup was made, as Unix time in seconds on that member.
+        is_stale: no majority has confirmed that the backup contains all acknowledged writes.
+        last_index: the index of the last entry, or `snapshot_index` if there are no entries.
+        snapshot: the size and checksum of the snapshot file. Its membership is the latest one, not
+            that at `snapshot_index`. The store ids are removed, because they are secret.
     """
 
     cluster_id: str
@@ -88,6 +98,7 @@ class VerifiedBackup(NamedTuple):
 
 
 def encode_backup_entries(entries: Sequence[Entry]) -> bytes:
+    """Return one frame with `entries`."""
     return _frame(pb.BackupEntries(entries=codec.encode_entries(entries)).SerializeToString())
 
 
@@ -96,7 +107,10 @@ def _frame(data: bytes) -> bytes:
 
 
 def find_header(path: Path) -> BackupHeader | None:
-    """Return the unverified header, or None for a link or another kind of file. Raises OSError."""
+    """Return the header of the backup at `path`, without checking the rest of the file.
+
+    Returns None if `path` is missing, is a symbolic link, or is not a backup. Raises OSError.
+    """
     if path.is_symlink() or not path.is_file():
         return None
     with path.open("rb") as file:
@@ -107,7 +121,10 @@ def find_header(path: Path) -> BackupHeader | None:
 
 
 def find_complete_header(path: Path) -> BackupHeader | None:
-    """Like `find_header`, but also None if the file is truncated. It reads only the sizes."""
+    """Return the header like `find_header`, but also return None if the file is truncated.
+
+    This is fast for a large file: it only adds up the sizes of the frames, and checks no checksum.
+    """
     if (header := find_header(path)) is None:
         return None
     position = len(MAGIC)
@@ -130,6 +147,8 @@ def read_backup(
 
     Args:
         on_progress: takes the number of bytes that were read, and the size of the file.
+        on_entries: takes the entries of each frame, in order.
+        on_snapshot_data: takes each piece of the snapshot file, in order.
 
     Raises:
         StorageCorrupted: the file is damaged, or is not a backup.
@@ -205,6 +224,8 @@ class _Reader:
         return self._read(size)
 
     def _read(self, size: int) -> bytes:
+        # `read` allocates the requested size, so a size in the file must not request more than the
+        # file has.
         data = self._file.read(min(size, self.size))
         if len(data) < size:
             raise MalformedMessage("it is truncated")

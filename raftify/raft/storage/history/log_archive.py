@@ -1,12 +1,25 @@
 """The archive of compacted entries (`Config.archive_compacted_logs`).
 
-The file `FIRST-LAST.entries` contains the entries from index FIRST to LAST (with 20 digits each):
+A compaction deletes entries that a user may need later, for example for an audit. So the node first
+copies them to the archive with `LogArchive`. Tools read them with `ArchiveReader`.
+
+Each `append` creates one file. For example, the node archives the entries 1 to 100, and crashes
+before it compacts them. After the restart, it archives the entries 1 to 150. The second file then
+gets only the entries 101 to 150. If the files exceed their size limit, the oldest ones are deleted.
+
+Invariants:
+
+- A file gets its name when it is complete and synced, and never changes.
+- No entry is in two files. There can be gaps between files, because a node that has received a
+  snapshot never had the entries that it covers.
+- All files belong to one store, which their first line names.
+
+The file `FIRST-LAST.entries` contains the entries from index FIRST to LAST (with 20 digits each).
+Its numbers are little-endian:
 
     one line of text   crc32 of the JSON in hexadecimal, a space, and a JSON array: format, cluster
                        id, node id, store id
     for each entry     size (4 bytes), crc32 (4 bytes), and the entry as protobuf eraftpb.Entry
-
-Numbers are little-endian. A file gets its name when it is complete and synced, and never changes.
 """
 
 from __future__ import annotations
@@ -168,7 +181,10 @@ class LogArchive:
 
 
 class ArchiveReader:
-    """Reads an archive, also while its node appends to it. Later files are not seen."""
+    """Reads an archive, also while its node appends to it.
+
+    It reads only the files that existed when it was created. Create a new reader for later entries.
+    """
 
     def __init__(self, directory: str | Path | Directory) -> None:
         """Open the archive in `directory`.

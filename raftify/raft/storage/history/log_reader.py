@@ -1,4 +1,22 @@
-"""`LogReader`, read-only access to a log directory for tools, also while its node is running."""
+"""`LogReader`, read-only access to a log directory for tools, also while its node is running.
+
+A tool must not disturb the node. So the reader does not lock the directory. It also reads the
+entries in many short transactions, because LMDB cannot reuse the pages that an open transaction
+sees. The entries of the tail file follow those of the database, as for the node.
+
+With LMDB, the node can change the log between two of these transactions. For example, the reader
+has returned entry 8 with term 2, and a new leader then replaces the entries from 8 on. Before the
+reader continues, it checks that entry 8 still has term 2. The term differs, so the reader knows
+that entry 9 belongs to another history. `entries` continues with the new entry 9. `verify`, which
+checks that terms do not decrease, does not compare the terms of these two entries. If the node has
+compacted the next entry, `entries` raises Compacted, and `verify` continues at the new first index.
+
+Invariants:
+
+- The reader changes no data in the directory. It only registers in LMDB's table of readers.
+- No transaction is open while the caller's code runs.
+- An iteration returns consecutive indices, and only entries whose checksums are valid.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +98,8 @@ class LogReader:
         self._contents = self._read_contents()
 
     def _read_contents(self) -> records.Contents:
+        """Return the contents of the database, with the state of the log after the tail file."""
+
         def read(env: Environment, txn: Transaction) -> records.Contents:
             contents = records.read_contents(env, txn)
             return replace(contents, state=self._read_tail(contents).state)
@@ -90,6 +110,8 @@ class LogReader:
         try:
             return contents.read_tail(LocalTailFile(self._path))
         except StorageCorrupted as error:
+            # The transaction does not cover the tail file. If the node has committed meanwhile, the
+            # file can be newer than `contents`, which looks like corruption.
             if self._env.last_txn_id() != contents.txn_id:
                 raise ConcurrentWrite from error
             raise
@@ -100,7 +122,7 @@ class LogReader:
 
         False only for an LMDB log if this process may not write LMDB's reader table. A node that is
         started then could overwrite pages that the reader uses. A copy of a log without a reader
-        table is not used by a node, so the value is True.
+        table is not used by a node, so the value is True for it.
         """
         return self._view.is_registered_reader
 
@@ -208,6 +230,7 @@ class LogReader:
         return self._view.environment
 
     def _iterate(self, low: int, high: int) -> Iterator[Entry]:
+        """Yield the entries like `_read`, but continue after the node has replaced entries."""
         while True:
             try:
                 for entry in self._read(low, high):
@@ -232,6 +255,7 @@ class LogReader:
         is_end = False
 
         def read(env: Environment, txn: Transaction) -> tuple[Sequence[EntryBlock], int, bool]:
+            """Return the next blocks, the id of `txn`, and True if the log ends with them."""
             state = records.read_state(env, txn).state
             if low <= state.compacted_index:
                 raise Compacted(
@@ -240,6 +264,7 @@ class LogReader:
                 )
             if last is not None and txn.id() != last_txn_id:
                 self._check_not_replaced(txn, state, last)
+            # The database has no more entries. The rest of the log is in the tail file.
             if low > state.last_index:
                 return self._read_tail(records.read_contents(env, txn)).blocks, txn.id(), True
             blocks = entry_blocks.read_blocks(env, txn, low, high, entry_blocks.READ_BYTES)
@@ -271,6 +296,7 @@ class LogReader:
             raise _EntriesReplaced
 
     def _verify_entries(self) -> Iterator[StorageCorrupted]:
+        """Yield an error for each corrupted block, and for each term that decreases."""
         low, end = self.first_index, self.last_index + 1
         term = self._contents.state.compacted_term
         reported = ""
@@ -291,8 +317,8 @@ class LogReader:
                 # The next entries can have lower terms than the replaced ones.
                 term = 0
             except StorageCorrupted as error:
-                # A corrupted block is reported twice: also when the block before it is read, which
-                # cannot be verified without it.
+                # A corrupted block raises the same error twice: first when the block before it is
+                # read, which cannot be verified without it. Report the error only once.
                 if str(error) != reported:
                     yield error
                 reported = str(error)

@@ -1,4 +1,18 @@
-"""`LmdbEnvironment`, an LMDB file that is opened with safe settings."""
+"""`LmdbEnvironment`, an LMDB file that is opened with safe settings.
+
+Each commit is synced completely, and the errors of LMDB become StorageErrors that say what to do.
+
+LMDB limits its file to the map size, and copies each page that it changes. So even a deletion needs
+free pages, and a full log could never be compacted. `reserved_space` therefore raises the map size
+for the duration of a block. For example, a log has filled its map of 1 GiB. The compaction runs
+with 16 MiB more. Afterwards the configured size applies again, or the used size if it is larger.
+
+Invariants:
+
+- A file is open at most once in a process (see `_open_files`).
+- The map is not resized or closed during a read transaction. `_map_lock` ensures this, and so
+  allows only one read transaction at a time. A write transaction does not take this lock.
+"""
 
 from __future__ import annotations
 
@@ -30,8 +44,7 @@ from raftify.raft.storage.backend import (
 )
 from raftify.raft.storage.records.format import LOG_DB, META_DB
 
-#: Additional map size that is available only to delete entries. LMDB also needs new pages for this,
-#: because it copies each page that it changes.
+#: The free bytes of the map that `reserved_space` provides, also if the map is full.
 _RESERVED_BYTES: Final = 16 << 20
 #: If a write fails with an I/O error and less disk space than this is free, the disk is full.
 _MIN_FREE_BYTES: Final = 1 << 20
@@ -54,10 +67,10 @@ _open_files_lock = threading.Lock()
 
 
 def _allocate_lock_file(path: Path) -> None:
-    """Create the lock file of LMDB if it is missing.
+    """Create the lock file of LMDB if it is missing, and write all its bytes.
 
-    LMDB writes to it through a memory map. If the disk is full then, the kernel ends the process
-    with SIGBUS.
+    LMDB would create a sparse file, and write to it through a memory map. If the disk is full then,
+    the kernel ends the process with SIGBUS. A normal write raises an error instead.
     """
     if path.exists():
         return
@@ -82,12 +95,12 @@ class LmdbEnvironment:
         """Open the file at `path`.
 
         Args:
-            map_size: maximum size of the file in bytes; 0 uses the size that the file contains.
+            map_size: maximum size of the file in bytes; 0 uses the map size stored in the file.
             lock: register readers in LMDB's reader table. Required if another process may write.
         """
         self.path = path
         self._map_size = map_size
-        # The map can be resized only while this process has no open read transaction.
+        #: Held during each read transaction, because LMDB can resize the map only without one.
         self._map_lock = threading.Lock()
         self._absolute_path = _register_open_file(path)
         try:
@@ -263,9 +276,10 @@ def _register_open_file(path: Path) -> Path:
 
 
 def _is_disk_full(error: lmdb.Error, path: Path) -> bool:
-    """Return True if `error` is an I/O error that LMDB reports when the disk is full.
+    """Return True if `error` is an I/O error that a lack of space has caused.
 
-    LMDB does this when the disk accepts only a part of a write.
+    LMDB reports EIO instead of ENOSPC if the disk accepts only a part of a write. So this function
+    checks the free space of the disk, and the process's limit for the size of a file.
     """
     if getattr(error, "code", 0) != errno.EIO:
         return False

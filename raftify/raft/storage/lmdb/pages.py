@@ -2,7 +2,18 @@
 
 LMDB has no checksums and trusts its file. If a page is missing, the process ends with SIGBUS. A
 flipped bit in a page header can make LMDB read or write any other page. `lmdb.verify` finds such
-damage without using LMDB. The records in the pages have separate checksums (`records/format.py`).
+damage without using LMDB, so that the caller gets StorageCorrupted instead of a crash.
+
+This module corrects `lmdb.verify` in both directions. `_damage_in` ignores the problems that it
+reports for valid files. `check_file_ends` finds two kinds of damage that it accepts:
+
+- Pages 0 and 1 do not match. These meta pages describe the last two transactions, and LMDB uses the
+  newer one. For example, they have the transaction numbers 40 and 41, and a flipped bit changes 41
+  to 9. LMDB would continue with transaction 40, and the node could lose a vote.
+- The file ends within a record that has several pages.
+
+On 32-bit machines, nothing is checked. The records in the pages have separate checksums
+(`records/format.py`).
 """
 
 from __future__ import annotations
@@ -23,8 +34,9 @@ from raftify.raft.storage.backend import RECOVERY_HINT, from_os_error, os_errors
 #: From MDB_meta in `mdb.c`: magic number, format version, page size, the flags of the two
 #: built-in databases, last page and transaction number. Only the last two fields ever change.
 _META: Final = struct.Struct("=II16xIH46xH42xQQ")
-#: The end of a page header: its flags, and the number of pages of a large record (P_OVERFLOW).
+#: The end of a page header: its flags, and the number of pages if the page begins a large record.
 _HEADER_END: Final = struct.Struct("=HI")
+#: P_OVERFLOW, the flag of the first page of a large record.
 _OVERFLOW: Final = 4
 _MAGIC: Final = struct.pack("=I", 0xBEEFC0DE)
 _MAX_PAGE_BYTES: Final = 1 << 16
@@ -39,8 +51,8 @@ _STATISTIC: Final = re.compile(r"walked \d+ overflow pages")
 def check_pages(path: Path) -> None:
     """Check all pages of the last transaction. This takes about 2.5 µs for each record.
 
-    The caller must prevent that the pages are reused during the check: by an open read transaction,
-    or because no other process has the file open.
+    No writer may reuse these pages during the check. So the caller must hold a read transaction, or
+    know that no other process writes to the file.
 
     Raises:
         StorageCorrupted: a page is corrupted or missing.
@@ -62,7 +74,8 @@ def _damage_in(problems: list[str]) -> list[str]:
 
     If a large record shrinks within a transaction, it keeps all its pages. LMDB does this to its
     own list of free pages. `lmdb.verify` then reports a wrong size, a wrong statistic and unused
-    pages. The last two are harmless. So is a larger size, if unused pages account for it.
+    pages. A wrong statistic and unused pages are always harmless. A record with too many pages is
+    harmless if at least as many pages are reported as unused.
     """
     unused = sum(int(found[1]) for found in map(_UNUSED_PAGES.match, problems) if found)
     damage = []
@@ -84,10 +97,13 @@ def check_file_ends(path: Path) -> None:
 
 
 def _read_meta_pages(path: Path, file: BinaryIO) -> tuple[int, int, int]:
-    """Compare the first two pages. Return the sizes of a header and a page, and the last page.
+    """Check that the two meta pages match.
 
-    A wrong flag makes LMDB abort the process. If the last transaction looked older, LMDB would
-    continue with the one before it, and the node could lose a vote.
+    Their transaction numbers must be consecutive, and their constant fields must be equal: a wrong
+    flag makes LMDB abort the process.
+
+    Returns:
+        The size of a page header and of a page in bytes, and the number of the last used page.
     """
     pages = file.read(2 * _MAX_PAGE_BYTES)
     try:
@@ -113,6 +129,7 @@ def _check_last_record(
     present = file.seek(0, os.SEEK_END) // page_size
     if present > last_page:
         return
+    # Find the last page with a header. A header begins with the number of its page.
     for number in reversed(range(present)):
         file.seek(number * page_size)
         header = file.read(header_size)

@@ -30,7 +30,8 @@ class LmdbStorage(RecordStorage):
 
     Each node needs its own directory. Reads can come from any thread and never wait for a write.
     Every write is synced, also with `must_sync` False. An LMDB transaction needs two flushes, so
-    plain appends go to the file `log.tail` with one. LMDB receives them in batches, and at `close`.
+    plain appends go to the file `log.tail`, which needs one flush. Their entries are moved to LMDB
+    in batches, and at `close`.
     """
 
     _uses_tail = True
@@ -76,10 +77,10 @@ def _open_environment(data_file: Path, config: Config) -> LmdbEnvironment:
 
 
 def _create_database(path: Path, map_size: int) -> None:
-    """Create an empty store.
+    """Create an empty store in the directory `path`.
 
-    The file is renamed to its final name when it is complete. A truncated file with this name is
-    therefore corrupted.
+    The file gets its final name only when it is complete. So a crash cannot leave a truncated file
+    with that name, and such a file can always be reported as corrupted.
     """
     check_empty(path, DATA_FILE)
     temporary = path / (DATA_FILE + NEW_SUFFIX)
@@ -118,7 +119,8 @@ class LmdbView(LogView):
         """Do nothing, because each transaction sees the latest writes."""
 
     def check_pages(self) -> None:
-        # While this transaction is open, the node reuses no page of it or of a later one.
+        # The check reads the file without LMDB. While this read transaction is open, a running node
+        # reuses no page of the current state or of a later state.
         with self.environment.reading():
             retry_on_concurrent_write(lambda: check_pages(self.environment.path))
 

@@ -1,4 +1,10 @@
-"""Opening a log directory: its lock, its database and its snapshot files.
+"""A log directory: its layout, its lock, and how its log is opened, set aside and restored.
+
+A node that starts with an empty or old log has forgotten its votes. Mistakes with directories
+easily cause that: two nodes get the same path, a file is deleted, or a restore is interrupted. This
+module turns such mistakes into errors. `LogDirectory.open` locks the directory, opens the database,
+and checks the log, its tail file and its origin. `FileIdentity` lets a running node notice that its
+files were deleted or replaced. `LocalTailFile` does the I/O of the tail file.
 
 A log directory contains:
 
@@ -10,7 +16,21 @@ A log directory contains:
     ORIGIN          reveals copies of the directory, see `origin.py`
     CONFLICT        written by `raftify-cli serve` after CommittedLogConflict; prevents its start
     old-1/          a log that `set_aside_log` has moved, with its snapshots
-    restore.new/    exists until `raftify-cli restore` is complete, at last as restore.moving/
+    restore.new/    the log that `raftify-cli restore` is writing
+    restore.moving/ that log when it is complete, while its files are moved to their place
+
+The directory can be a mount point, so it is never renamed as a whole. Its files are moved one by
+one, in an order that is safe after a crash. For example, node 2 finds that its log is a copy.
+`set_aside_log` moves `log.mdb` to `old-1/`, and then the tail file and the snapshots. After a crash
+in between, the next start moves the remaining files before it creates a new log. `take_back_log` is
+the reverse, for `raftify-cli recover`.
+
+Invariants:
+
+- A log is opened for writing, moved or restored only while `LOCK` is locked.
+- No new log is created beside snapshots, a tail file or a log of the other backend, because these
+  show that the directory had votes (`check_empty`).
+- No node opens a directory that has `restore.new` or `restore.moving`.
 """
 
 from __future__ import annotations
@@ -76,8 +96,10 @@ ROCKSDB_NAME: Final = "log.rocksdb"
 NEW_SUFFIX: Final = ".new"
 _SET_ASIDE_PREFIX: Final = "old-"
 _RESTORE_DIRECTORY: Final = "restore.new"
-#: Its name while the files are moved up. Only then can files beside it belong to the restore.
+#: The name of `_RESTORE_DIRECTORY` while its files are moved into the log directory. Only if it
+#: exists can a log in the log directory be the remains of a restore, which may be deleted.
 _MOVING_DIRECTORY: Final = "restore.moving"
+#: The entries that a restore moves into the log directory.
 _RESTORED_NAMES: Final = (ORIGIN_FILE, SNAPSHOT_DIRECTORY, DATA_FILE, ROCKSDB_NAME)
 
 #: Errors of the operating system if another process has the lock. Other errors mean that the file
@@ -92,10 +114,12 @@ class LogDirectory:
     path: Path
     lock: Lock
     environment: Environment
+    #: The contents of the database when it was opened.
     contents: records.Contents
     files: SnapshotFiles
     origin: Origin
     tail_file: TailFile
+    #: The entries that only the tail file had at that time, and the state of the log with them.
     tail: TailContents
     #: True if the directory was copied or restored from a backup.
     was_copied: bool = False
@@ -119,7 +143,8 @@ class LogDirectory:
             environment = open_environment()
             on_error.callback(environment.close)
             files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
-            # Not the files in a directory `database`: RocksDB replaces them.
+            # If `database` is a directory, the files in it are not included: RocksDB replaces them
+            # during its normal work.
             identity = FileIdentity.of(path, path / LOCK_FILE, database)
             directory = cls.from_environment(
                 lock, environment, files, OriginFile(path), LocalTailFile(path, identity), identity
@@ -137,12 +162,17 @@ class LogDirectory:
         tail_file: TailFile,
         file_identity: FileIdentity | None = None,
     ) -> LogDirectory:
-        """Read and check the contents of an open environment."""
+        """Read and check the log in an open environment, and prepare its directory.
+
+        Unless the directory is a copy, this deletes unused snapshot files and replaces the file
+        `ORIGIN`. The simulation calls this method with a simulated disk.
+        """
         with environment.reading() as txn:
             contents = records.read_contents(environment, txn)
         tail = contents.read_tail(tail_file)
         was_copied = is_copy(contents, origin)
-        # If an old log was copied over a newer one, other files can be the last newer data.
+        # An old log can have been copied over a newer one. The snapshot files that it does not name
+        # may then be all that is left of the newer data, so they are kept.
         files.open(decode_descriptor(contents.state.snapshot), keep_others=was_copied)
         if not was_copied:
             contents = replace_origin(environment, contents, origin)
@@ -182,8 +212,9 @@ def check_empty(path: Path, name: str) -> None:
 def restored_directory(path: Path) -> Iterator[Path]:
     """Yield a place for a new log. After the block, move the log to the empty directory `path`.
 
-    After an exception or a crash, no node can open `path`, because it could create a cluster
-    without the data. Repeating the call is safe. `path` can be a mount point.
+    After an exception or a crash, no node can open `path` until the call was repeated successfully.
+    Such a node would find no log, and could create a cluster without the data. `path` can be a
+    mount point.
 
     Raises:
         ConfigError: the directory is not empty.
@@ -192,16 +223,21 @@ def restored_directory(path: Path) -> Iterator[Path]:
     temporary, moving = path / _RESTORE_DIRECTORY, path / _MOVING_DIRECTORY
     with os_errors(path, "restore the backup to"):
         make_directories(path)
+        # The first check avoids a lock file in a wrong directory. The second one finds a log that a
+        # node has created before the lock was taken.
         _check_has_no_data(path)
         lock = DirectoryLock(path / LOCK_FILE)
         try:
             _check_has_no_data(path)
             make_directories(temporary)
+            # Delete the remains of an interrupted restore. `moving` is deleted last, because it
+            # shows that the other files are such remains.
             for old in (*temporary.iterdir(), *(path / name for name in _RESTORED_NAMES), moving):
                 if old.is_dir():
                     shutil.rmtree(old)
                 old.unlink(missing_ok=True)
             yield temporary
+            # If root restores into a directory of the node's user, that user must own the files.
             if sys.platform != "win32" and os.geteuid() == 0 != (owner := path.stat()).st_uid:
                 for new in (path / LOCK_FILE, *temporary.rglob("*")):
                     os.lchown(new, owner.st_uid, owner.st_gid)
@@ -218,6 +254,7 @@ def restored_directory(path: Path) -> Iterator[Path]:
 
 
 def _check_has_no_data(path: Path) -> None:
+    """Raise ConfigError if `path` has any data, except the remains of an interrupted restore."""
     names = {child.name for child in path.iterdir()} - {LOCK_FILE, "lost+found", _RESTORE_DIRECTORY}
     if _MOVING_DIRECTORY in names:
         names -= {_MOVING_DIRECTORY, *_RESTORED_NAMES, DATA_FILE + "-lock"}
@@ -244,8 +281,8 @@ def set_aside_log(path: Path) -> None:
     """Move the log of the directory `path` and its snapshots to a new subdirectory `old-N`.
 
     The next start creates a new log. Nothing is deleted. This also works if `path` is a mount
-    point. After a crash at any step, the log is complete in one of the two places, and repeating
-    the call or opening the directory moves the remaining files.
+    point. After a crash at any step, the database is in one of the two places. Repeating the call
+    or opening the directory then moves the remaining files.
 
     Raises:
         StorageLocked: the log is open. Close its storage first.
@@ -268,10 +305,11 @@ def set_aside_log(path: Path) -> None:
 
 
 def take_back_log(path: Path, old: Path) -> None:
-    """Move the log in `old`, one of `logs_set_aside`, back. This deletes the current, empty log.
+    """Move the log in `old` back to the directory `path`. This reverses `set_aside_log`.
 
-    After a crash at any step, the log is complete in one of the two places, and repeating the call
-    is safe.
+    `old` is one of `logs_set_aside`. The current log in `path` is deleted, so the caller must have
+    checked that it is empty. The database is moved last. After a crash at any step, repeating the
+    call is therefore safe.
 
     Raises:
         StorageLocked: the log is open.
@@ -322,7 +360,11 @@ def logs_set_aside(path: Path) -> list[Path]:
 
 
 def _set_aside_snapshots(path: Path) -> None:
-    """Move the tail file and the snapshots after their log, unless this was done already."""
+    """Move the tail file and the snapshots to the newest `old-N`, which has their database.
+
+    If that subdirectory has `snapshots`, the move is complete, and the files in `path` belong to a
+    newer log. So `snapshots` is moved last, and is first created if it is missing.
+    """
     source = path / SNAPSHOT_DIRECTORY
     for old in logs_set_aside(path)[-1:]:
         if not (old / SNAPSHOT_DIRECTORY).exists():
@@ -335,13 +377,19 @@ def _set_aside_snapshots(path: Path) -> None:
 
 
 class LocalTailFile:
-    """A `TailFile` on the real disk. It changes only the directory that has `identity`."""
+    """A `TailFile` on the real disk.
+
+    `identity` is that of the open log directory. If another directory has taken its path, this
+    object neither creates nor deletes a file there, because that tail file would belong to another
+    log.
+    """
 
     size_bytes = 1 << 20
 
     def __init__(self, directory: Path, identity: FileIdentity | None = None) -> None:
         self.path = directory / TAIL_FILE
         self._directory = identity or FileIdentity(directory, ())
+        #: The identity of the file that `create` has made; None if that file is not open.
         self._identity: FileIdentity | None = None
         self._file: FileIO | None = None
 
@@ -356,12 +404,15 @@ class LocalTailFile:
         self._directory.check()
         self.remove()
         try:
-            # Written blocks let a later flush skip the journal of the file system.
+            # The whole file is written now, instead of being sparse. A later write then allocates
+            # no block, so its flush need not wait for the journal of the file system.
             with open(self.path, "xb", opener=private_opener) as file:
                 file.write(data)
                 file.flush()
                 sync_file(file.fileno())
-                if sys.platform == "linux":  # a large folio would be written back as a whole
+                # Linux can cache this large write in units of many pages (folios), and would write
+                # a whole unit for each small append. So drop the file from the cache.
+                if sys.platform == "linux":
                     os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
         except OSError:
             self.remove()
@@ -376,7 +427,8 @@ class LocalTailFile:
             if sys.platform == "win32":
                 self._file.seek(offset)
                 count = self._file.write(data)
-            else:  # one call less that must wait for the interpreter lock
+            else:
+                # One system call instead of two. After each call, this thread waits for the GIL.
                 count = os.pwrite(self._file.fileno(), data, offset)
             if count != len(data):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -391,7 +443,8 @@ class LocalTailFile:
             try:
                 identity.check()
             except StorageError:
-                if identity is self._identity:  # else `remove` ran meanwhile
+                # It is no error if the storage thread has removed the file during the check.
+                if identity is self._identity:
                     raise
 
     def remove(self) -> None:
@@ -419,8 +472,9 @@ class DirectoryLock:
         Raises:
             StorageLocked: this process or another one has locked it.
             StorageError: the file cannot be opened, the file system does not support locks, or
-                the log directory has a symbolic link. Each change of a directory begins here.
+                the log directory has a symbolic link.
         """
+        # Each change of a log directory begins with this lock, so links are checked here once.
         reject_links(path.parent, LOG_NAMES)
         try:
             self._descriptor = private_opener(path, os.O_RDWR | os.O_CREAT)
@@ -460,11 +514,16 @@ class DirectoryLock:
                 os.close(self._descriptor)
 
 
+#: The locks that this process holds, for `_release_after_fork`.
 _held_locks: Final[set[DirectoryLock]] = set()
 
 
 def _release_after_fork() -> None:
-    """Close the descriptors that a forked child inherits. They would keep the parent's locks."""
+    """Close the descriptors of the locks in a forked child. The parent keeps its locks.
+
+    Otherwise a directory would stay locked after the end of its node, for as long as the child
+    runs.
+    """
     for lock in [*_held_locks]:
         lock.release()
 

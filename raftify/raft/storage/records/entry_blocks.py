@@ -1,6 +1,23 @@
-"""Read, append and delete the blocks of entries in `log`.
+"""Read, append and delete the blocks of entries in the database `log`.
 
-All functions work within a transaction of the caller. `record_format` describes the blocks.
+A block has consecutive entries, and its key is the index of the first one (`format.py`). For
+example, the blocks 1, 4 and 9 contain the entries 1 to 3, 4 to 8, and 9 to 10:
+
+- A read of entry 6 finds block 4, the last one that does not start after the entry. It also reads
+  block 9, which has a copy of the checksum of block 4. That copy reveals a stale block: an old
+  version that the disk returns after it has lost a write.
+- To replace the entries from 6 on, `change_log` deletes the blocks 4 and 9. It writes block 4 again
+  with the entries 4 and 5, and then appends the new entries in new blocks.
+- After a compaction up to index 6, `delete_compacted` deletes only block 1. Block 4 stays as it is,
+  because its entries 7 and 8 are still needed.
+
+All functions work within a transaction of the caller.
+
+Invariants:
+
+- Each block begins at the index after the block before it, and has that block's checksum. The
+  checksum of the last block is in the record `state`.
+- `read_blocks` returns only blocks that match this second copy of their checksum.
 """
 
 from __future__ import annotations
@@ -55,7 +72,8 @@ def read_blocks(
     if not blocks or not blocks[0].first_index <= low < blocks[0].end:
         raise _missing_entry(env, low)
     if not found:
-        # The checksum of the last block is in the record `state`.
+        # The checksum of the last block is in the record `state`. An empty block with that checksum
+        # takes the place of the next block.
         record = records.read_state(env, txn)
         end = record.state.last_index + 1
         blocks.append(schema.EntryBlock(end, (), previous_crc32=record.checksums.last_block))
@@ -79,9 +97,11 @@ def _unpack(env: Environment, items: Sequence[tuple[bytes, bytes]]) -> Iterator[
 
 
 def _verify_chain(env: Environment, blocks: Sequence[schema.EntryBlock]) -> list[schema.EntryBlock]:
-    """Return the first blocks whose index range and checksum match the block after them.
+    """Return the blocks before the first one that does not match the block after it.
 
-    The last block is never returned. Raises StorageCorrupted if the first one does not match.
+    Two blocks match if the second begins where the first ends, and has the checksum of the first.
+    The last of `blocks` is only used for this check, and is never returned. Raises StorageCorrupted
+    if the first block does not match.
     """
     verified: list[schema.EntryBlock] = []
     for block, following in pairwise(blocks):
@@ -156,6 +176,8 @@ def delete_compacted(
 
     Returns True if there may be more of them.
     """
+    # Find `end`, the key of the block with the first entry that is not compacted. That entry can be
+    # in the middle of its block. If the log has no such entry, all blocks can be deleted.
     first_kept = schema.pack_key(state.compacted_index + 1)
     with txn.cursor(env.log_db) as cursor:
         if cursor.set_range(first_kept):

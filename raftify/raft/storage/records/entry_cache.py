@@ -1,4 +1,20 @@
-"""`EntryCache`: the last entries of a log in memory."""
+"""`EntryCache`: the last entries of a log in memory.
+
+Most reads need only recent entries: the leader sends them to the followers, and the applier applies
+them. The cache returns them without a transaction and without decoding.
+
+Readers on other threads use a cache without a lock while the storage thread adds entries. So a
+cache only grows at its end, and each removal creates a new cache. For example, a reader has a cache
+with the entries 5 to 9. The storage thread appends entry 10 to the same object, which the reader
+ignores. If the cache now exceeds its limit, `extended` returns a new cache, for example with the
+entries 7 to 10. The reader still finds entry 5 in the old one.
+
+Invariants:
+
+- The entries are consecutive. Those of the newest cache end with the last entry of the log.
+- An entry in a cache is never replaced or removed.
+- A reader uses no entry after the `last_index` of its view (`store.py`).
+"""
 
 from __future__ import annotations
 
@@ -12,19 +28,16 @@ from raftify.core.types import Entry
 #: Estimated memory for a cached entry, in addition to twice its encoded size (its data and its
 #: encoded form). Measured with tracemalloc on CPython 3.11.
 _ENTRY_OVERHEAD_BYTES: Final = 300
-#: When the cache exceeds its limit, it is reduced to this share of it, so that this happens rarely.
+#: A cache that exceeds a limit is reduced to this share of the limit. Each reduction copies the
+#: lists, so it must not happen at each append.
 _CACHE_SHARE_KEPT: Final = 0.75
-#: With more entries, reducing the cache and collecting garbage delay writes by 10 ms and more.
+#: Limit of the number of entries. With more, a reduction of the cache and Python's garbage
+#: collection delay writes by 10 ms and more.
 _MAX_CACHED_ENTRIES: Final = 1 << 14
 
 
 class EntryCache:
-    """The last entries of the log, decoded, in memory. Most reads need only these.
-
-    Readers on other threads can use a cache while the writer changes it. Therefore `extended` may
-    only append to the existing lists, and all other changes create a new cache. Readers must not
-    read after the `last_index` of their view.
-    """
+    """The last entries of the log, decoded, with their encoded sizes."""
 
     __slots__ = ("_base", "_entries", "_sums", "first")
 
@@ -32,8 +45,10 @@ class EntryCache:
         #: Index of the first cached entry, or of the next entry if the cache is empty.
         self.first = first
         self._entries: list[Entry] = []
-        # Running total of the encoded sizes. It starts with `_base`, which counts evicted entries.
+        #: For each entry, the encoded bytes of all entries up to and including it, plus `_base`.
+        #: The size of a range is then one subtraction, and a binary search finds a size limit.
         self._sums: list[int] = []
+        #: The encoded bytes of the evicted entries. With it, an eviction need not change the sums.
         self._base = 0
 
     def __len__(self) -> int:
@@ -41,7 +56,10 @@ class EntryCache:
 
     @staticmethod
     def can_keep(count: int, size_bytes: int, limit_bytes: int) -> bool:
-        """Return True if `extended` never evicts the last `count` entries with `size_bytes`."""
+        """Return True if `extended` with `limit_bytes` evicts none of the last `count` entries.
+
+        `size_bytes` is the total encoded size of these entries.
+        """
         memory_bytes = 2 * size_bytes + _ENTRY_OVERHEAD_BYTES * count
         fits = memory_bytes <= int(limit_bytes * _CACHE_SHARE_KEPT)
         return fits and count <= int(_MAX_CACHED_ENTRIES * _CACHE_SHARE_KEPT)
@@ -64,7 +82,8 @@ class EntryCache:
     ) -> EntryCache:
         """Append entries with their encoded sizes in bytes. Return the cache to use from now on.
 
-        This is a new one without the oldest entries if the cache exceeds `limit_bytes` of memory.
+        If the cache exceeds `limit_bytes` of memory or `_MAX_CACHED_ENTRIES`, the result is a new
+        cache without the oldest entries. Otherwise it is this object.
         """
         last = self._sums[-1] if self._sums else self._base
         sums = accumulate(sizes, initial=last)
@@ -91,6 +110,8 @@ class EntryCache:
 
     def _evict(self, limit_bytes: int) -> EntryCache:
         """Return a new cache with the last entries that need up to `limit_bytes` of memory."""
+        # Find the first position from which the entries fit. The memory falls with the position,
+        # but `bisect_left` needs rising values, so both sides are negated.
         cut = bisect_left(
             range(len(self._sums)), -limit_bytes, key=lambda position: -self._memory_bytes(position)
         )

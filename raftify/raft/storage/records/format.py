@@ -12,9 +12,9 @@ unsigned and little-endian unless stated otherwise.
         n * 4 bytes   size of each entry
             ...       the entries, encoded as the protobuf message eraftpb.Entry
 
-A write creates one block, or several if it is large. With one record for each entry a write takes
-50 times as long if the event loop is busy (measured: 100 us instead of 2 us per entry), because
-py-lmdb releases the interpreter lock in every call and must wait to get it back.
+A transaction creates one block, or several if its entries are large. One record for each entry
+would be 50 times slower while the event loop is busy (measured: 100 us instead of 2 us per entry).
+The reason is that py-lmdb releases the GIL in every call, and must wait to get it back.
 
 `meta` contains everything else. Each value is the crc32 of key and data (4 bytes), then the data:
 
@@ -25,13 +25,13 @@ py-lmdb releases the interpreter lock in every call and must wait to get it back
                     4 bytes each: crc32 of the last block, sum of the checksums in `meta`
     membership      protobuf message Membership
     snapshot        protobuf message eraftpb.Snapshot: the latest snapshot without its file
-    store_id/<id>   store id of the node with this id, in UTF-8
+    store_id/<id>   proof of the store id of the node with this id, in UTF-8
     origin          JSON object: inode number and birth time of the file ORIGIN (see `origin.py`)
-    tail            8 bytes: the last record of `log.tail` that the database contains; 1 byte: 1 if
-                    the file is in use (see `tail.py`)
+    tail            8 bytes: number of the last tail record whose entries the database contains;
+                    1 byte: 1 if the file `log.tail` is in use (see `tail.py`)
 
-A record's own checksum does not detect a stale record, which a disk returns after it lost a write.
-Therefore each record's checksum is also stored in another record (decision 0014):
+A disk that has lost a write returns a stale record: the earlier version, whose own checksum is
+valid. Therefore each record's checksum is also stored in another record (decision 14):
 
 - A block's checksum is in the next block, and that of the last block is in `state`.
 - `state` has the sum of the checksums of all other records in `meta` except `format`.
@@ -72,8 +72,9 @@ STORE_ID_PREFIX: Final = b"store_id/"
 ORIGIN_KEY: Final = b"origin"
 TAIL_KEY: Final = b"tail"
 
-#: Inode number and birth time in nanoseconds, by the token in the file `ORIGIN`. The birth time is
-#: None if the file system does not store it.
+#: Identifies one or two versions of the file `ORIGIN`. The key is the random token in the file. The
+#: value is the file's inode number, and its birth time in nanoseconds. The birth time is None if
+#: the file system does not store it.
 Origins: TypeAlias = dict[str, tuple[int, int | None]]
 
 #: Largest total size of the entries in a block, unless it has only one entry. To read one entry,
@@ -107,10 +108,11 @@ class Checksums(NamedTuple):
 
 
 class TailMark(NamedTuple):
-    """The contents of the record `tail`."""
+    """The contents of the record `tail`: what the database knows about the tail file."""
 
+    #: Only the tail records with a higher number continue the log.
     number: int = 0
-    #: True if the file must exist, because it can have further records.
+    #: True if the file is in use. It must then exist, because it can have acknowledged entries.
     is_open: bool = False
 
 
@@ -131,6 +133,7 @@ class EntryBlock:
 
     first_index: int
     encoded: Sequence[bytes]
+    #: The checksum of this block, and its copy of the checksum of the block before it.
     crc32: int = 0
     previous_crc32: int = 0
 
@@ -154,14 +157,15 @@ class EntryBlock:
         return entry
 
     def entries(self, low: int, high: int, source: object) -> list[Entry]:
-        """Return `entry` for each index of `[low, high)` that is in this block."""
+        """Decode the entries of `[low, high)` that are in this block. Raises like `entry`."""
         indexes = range(max(low, self.first_index), min(high, self.end))
         encoded = self.encoded[indexes.start - self.first_index : indexes.stop - self.first_index]
         with suppress(MalformedMessage):
             entries = decode_entries(list(encoded))
             if [entry.index for entry in entries] == list(indexes):
                 return entries
-        return [self.entry(index, source) for index in indexes]  # raises the error with the index
+        # An entry is corrupted. Decode them one by one, so that the error names its index.
+        return [self.entry(index, source) for index in indexes]
 
 
 def unpack_key(key: bytes, source: object) -> int:

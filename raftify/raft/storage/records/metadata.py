@@ -1,6 +1,20 @@
-"""Read and write the records in `meta`, and check the whole store when it is opened.
+"""Read and write the records in the database `meta`, and check a store when it is opened.
 
-All functions work within a transaction of the caller. `record_format` describes the records.
+`format.py` describes the records. The record `state` has the checksums of the other records and the
+number of its transaction, so that a stale record is detected. Each write transaction must keep it
+up to date. For example, a transaction that stores the identity calls `put_record`, which returns
+the new sum of the checksums. It then passes this sum to `put_state`.
+
+`read_contents` does the reverse when a store is opened. It checks the format version, each record
+of `meta`, the number of blocks, the bounds of the log and its last block. The other blocks are
+checked when they are read (`entry_blocks.py`).
+
+All functions except `put_format` work within a transaction of the caller.
+
+Invariants:
+
+- Each write transaction ends with `put_state`.
+- Even a new store has the records `format` and `state`, so a missing one is an error.
 """
 
 from __future__ import annotations
@@ -30,12 +44,14 @@ _NO_BLOCK: Final = schema.EntryBlock(0, ())
 
 @dataclass(frozen=True, slots=True)
 class Contents:
-    """All data in a store except the entries."""
+    """All data in the database except the entries. It does not include the tail file."""
 
     identity: StoreIdentity | None
     state: LogState
+    #: The proofs of the store ids of other nodes, by node id.
     store_ids: dict[int, str]
     origins: schema.Origins
+    #: The number of the last transaction.
     txn_id: int
     checksums: schema.Checksums
     #: The block with the last entry. It has no entries if the log is empty.
@@ -43,7 +59,7 @@ class Contents:
     tail: schema.TailMark
 
     def read_tail(self, file: TailFile) -> TailContents:
-        """Return the records of `file` that follow. Raises StorageCorrupted."""
+        """Return the tail records in `file` that continue this log. Raises StorageCorrupted."""
         store_id = "" if self.identity is None else self.identity.store_id
         return read_tail(file, store_id, self.tail, self.state, self.txn_id)
 
@@ -111,8 +127,9 @@ def put_format(env: Environment) -> None:
 def _put_version(env: Environment, txn: Transaction, feature_level: int) -> None:
     """Write the record `format`. It is not part of the checksums in `state`.
 
-    Each level has its own format version, even if the records are the same: the log can contain
-    entries that older releases cannot apply, so they must not open the store (decision 0022).
+    The format version is the feature level, even if two levels have the same records. The log can
+    contain entries that an older release cannot apply, so that release must not open the store
+    (decision 22).
     """
     version = schema.encode_version(feature_level)
     txn.put(schema.FORMAT_KEY, schema.pack_record(schema.FORMAT_KEY, version), db=env.meta_db)
@@ -133,9 +150,9 @@ def read_state(env: Environment, txn: Transaction) -> schema.StateRecord:
 
 
 def read_contents(env: Environment, txn: Transaction) -> Contents:
-    """Read and check all of `meta`, and the first and last entries of the log.
+    """Read and check all of `meta`, the bounds of the log and its last block.
 
-    The other entries are checked when they are read.
+    The other blocks are checked when they are read.
 
     Raises:
         StorageError: a newer version of raftify wrote the store.

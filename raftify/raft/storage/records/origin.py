@@ -1,14 +1,26 @@
-"""Detection of log directories that were copied or restored from a backup.
+"""Detection of log directories that were copied or restored from a backup (decision 21).
 
-A node must not continue with an old copy of its log: votes and entries that it has acknowledged
-since are missing. The log therefore contains the inode number and the birth time of the file
-`ORIGIN`. Copies of a file have other values.
+A node must not continue with an old copy of its log, because the votes and entries that it has
+acknowledged after the copy are missing. All checksums in a copy are valid. But a copied file gets a
+new inode number and birth time. So the log stores both values of the small file `ORIGIN`, and
+`is_copy` compares them with the file at each start.
 
-Each start replaces the file. `cp -r backup/. data/` overwrites existing files, which keep both
-values. But it restores a log that contains the values of an earlier file.
+That alone would miss `cp -r backup/. data/`, because an overwritten file keeps both values. So each
+start also replaces the file (`replace_origin`). For example, a backup is made of a stopped node
+whose log names file A. The next start replaces A by file B. If the backup is then copied over the
+directory, the log names A again, but the file still has the inode and the birth time of B. Each
+file also contains a random token, because a new file can get the inode number of a deleted one, and
+some file systems have no birth times.
 
 Not detected are a copy of a whole volume or virtual machine, which keeps both values, and a backup
 of the running node that overwrites the files before the next start.
+
+Invariants:
+
+- The log names the old and the new file before the new file replaces the old one. So a crash during
+  a start does not make the directory look like a copy.
+- A start does not replace the file of a copy, so the directory counts as a copy until
+  `raftify-cli recover` accepts it.
 """
 
 from __future__ import annotations
@@ -34,7 +46,7 @@ ORIGIN_FILE: Final = "ORIGIN"
 _NEW_SUFFIX: Final = ".new"
 _NOTE: Final = "raftify uses this file to detect copies of the directory. Do not delete it.\n"
 
-#: Nanoseconds by which two values of the same birth time can differ.
+#: Two readings of the same birth time differ by less than this number of nanoseconds.
 _BIRTH_TIME_PRECISION: Final = 1_000_000
 
 # Constants and offsets of statx(2), which Python does not offer before version 3.15.
@@ -49,7 +61,8 @@ _STATX_TIME: Final = struct.Struct("=qI")
 class Origin(Protocol):
     """The file `ORIGIN` of a log directory. Methods raise OSError or StorageError.
 
-    `Origins` contains the inode number and the birth time of a file, by the token in the file.
+    The values of a file are an `Origins` with one item: the token in the file as the key, and the
+    file's inode number and birth time.
     """
 
     def read(self) -> Origins:
@@ -90,7 +103,8 @@ class OriginFile:
             with open(self._next, "x", encoding="ascii", opener=private_opener) as file:
                 file.write(f"{token}\n{_NOTE}")
                 file.flush()
-                # An administrator can run `raftify-cli recover` for the user of the service.
+                # Root can run `raftify-cli recover` in a directory of the node's user. That user
+                # must be able to read the file, so it gets the owner of the lock file.
                 if sys.platform != "win32":
                     with suppress(OSError):
                         os.fchown(file.fileno(), self._path.with_name("LOCK").stat().st_uid, -1)
@@ -105,7 +119,7 @@ class OriginFile:
 def is_copy(contents: records.Contents, origin: Origin) -> bool:
     """Return True if the directory with these contents was copied or restored from a backup.
 
-    A new store without an owner has no votes, so its copies are harmless.
+    A store without an identity never counts as a copy, because it has no votes and no entries.
     """
     if contents.identity is None:
         return False
@@ -131,16 +145,18 @@ def _is_same_file(one: tuple[int, int | None], other: tuple[int, int | None]) ->
 def replace_origin(
     environment: Environment, contents: records.Contents, origin: Origin
 ) -> records.Contents:
-    """Replace the file `ORIGIN`, and return the contents with its values.
+    """Replace the file `ORIGIN`, and return `contents` as they are after that.
 
-    After a crash at any step, the log contains the values of the file in the directory. If the disk
-    is full, the file stays as it is.
+    The new file is created under a temporary name. One transaction then stores the values of the
+    current and of the new file, and finally the new file is renamed. After a crash at any step, the
+    log therefore has the values of the current file. If the disk is full, the current file stays.
     """
     current = origin.read()
     try:
         origins = current | origin.create()
         if origins == contents.origins:
             return contents  # a simulated file, which is never replaced
+        # A new store has no file that must stay until the transaction is committed.
         if not current:
             origin.activate()
         data = schema.encode_origins(origins)

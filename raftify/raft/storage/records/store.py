@@ -1,7 +1,33 @@
 """`RecordStorage`, the base class of the storage backends on disk.
 
 `LmdbStorage`, `RocksDbStorage` and the simulator's storage differ only in the `Environment` that
-stores their records.
+stores their records, and in whether they use a tail file.
+
+The storage thread waits milliseconds for each write. The event loop reads the log meanwhile, and
+must neither wait for the write nor see a part of it. So readers use a `_View`: the metadata of the
+log and a cache of its last entries. Each change has three steps. A function of `log_state.py`
+checks it, the storage writes and syncs it, and then a new view replaces the old one.
+
+A write takes one of two paths. With LMDB, a plain append goes to the tail file (`tail.py`), which
+needs one flush instead of two. Each other change is one transaction (`_commit`), which also moves
+the entries of the tail file into the database. The start and `close` move them, too. A compaction
+hides its entries at once, but deletes only some of their blocks. Later writes delete the remaining
+blocks in small steps, so that no append waits long.
+
+Entries that are older than the cache are read from the database, which can be newer than the
+reader's view. For example, a reader has a view with the entries 1 to 9, and a write then replaces
+the entries from 8 on. The new view has a higher `generation`. The reader notices this before it
+reads from the database, and begins again with the new view.
+
+The class also stores the snapshots (`snapshot_files.py`), and implements `raftify-cli recover`.
+
+Invariants:
+
+- A view shows only synced data. Only the holder of `_write_lock` replaces the view.
+- One read returns entries of one generation, never a mix of replaced and new entries.
+- The entries that only the tail file has are also in the cache, so reads never use that file.
+- After a failed or interrupted write, `close` writes nothing. The next start reads what the disk
+  really has.
 """
 
 from __future__ import annotations
@@ -62,10 +88,12 @@ from raftify.raft.wire.records import SnapshotSink
 
 _T = TypeVar("_T")
 
-#: A compaction and the transaction of each later write delete this number of compacted blocks. LMDB
-#: reads a page of each, which takes milliseconds if it is not in memory. Appends wait meanwhile.
+#: A compaction, and the transaction of each later write, delete at most this number of compacted
+#: blocks. LMDB reads a page of each block, which takes milliseconds if the page is not in memory.
+#: Appends wait meanwhile.
 _BLOCKS_PER_WRITE: Final = 64
-#: The same for each transaction while space is short, when all blocks must be deleted at once.
+#: The number of blocks for each transaction of `_free_pages`, which deletes all compacted blocks
+#: because space is short.
 _BLOCKS_FOR_SPACE: Final = 1024
 #: LMDB reuses a page only after it was free for two transactions.
 _TRANSACTIONS_UNTIL_REUSE: Final = 2
@@ -77,12 +105,11 @@ _PUBLISH_TIMEOUT: Final = 10.0
 class RecordStorage(StableStorage):
     """Stores the log of one node in an `Environment`, and its snapshots in files.
 
-    Reads use an immutable view of the last committed state, so they never wait for a write.
+    Reads use an immutable view of the last synced state, so they do not wait for the sync of a
+    write.
 
     Every write is synced, also with `must_sync` False. No environment can skip the sync of a single
     transaction without losing the order in which transactions reach the disk.
-
-    The entries in the tail file are also in the cache, so reads never use that file.
     """
 
     #: True if plain appends go to the tail file, because a transaction needs two flushes.
@@ -102,24 +129,29 @@ class RecordStorage(StableStorage):
         self._cache_bytes = config.entry_cache_bytes
         self._reserve_bytes = config.storage_reserve_bytes
         self._write_lock = threading.Lock()
-        # Notified when `_view` is replaced.
+        #: Notified when a transaction or `close` has replaced `_view`.
         self._view_changed = threading.Condition()
         contents = directory.contents
         self._identity = contents.identity
         self._store_ids = contents.store_ids
+        #: The checksums in the record `state`. The next transaction continues from them.
         self._checksums = contents.checksums
-        # The last block that was read from the disk, and the generation of its view. The core often
-        # asks for the terms of neighbouring entries one by one.
+        #: The generation of a view, and the last block that was read from the database for that
+        #: view. It is kept because the core often asks for the terms of neighbouring entries one by
+        #: one.
         self._last_block = (0, contents.last_block)
-        # True if compacted entries may still have to be deleted.
+        #: True if the database may still have blocks of compacted entries. An earlier process can
+        #: have left some.
         self._has_garbage = contents.state.last_index > 0
-        # True during a write, and after one has failed or was interrupted. The disk can then have
-        # more than `_view`, so a transaction in `close` could corrupt the log.
+        #: True during a write, and after a write has failed or was interrupted. The disk can then
+        #: be ahead of `_view`, so a transaction in `close` could corrupt the log.
         self._is_write_unfinished = False
         self._tail = tail = Tail(directory.tail_file, contents.tail, directory.tail)
         cache = EntryCache(contents.state.last_index + 1)
+        # The cache must keep all entries of the tail file, even if they exceed its limit.
         if tail.entries:
             cache = cache.extended(tail.entries, map(len, encode_entries(tail.entries)), UNLIMITED)
+        #: None after `close`.
         self._view: _View | None = _View(directory.tail.state, cache, 0, contents.txn_id)
         if directory.tail.damaged_copies:
             logger.warning("%s has a damaged copy of a record: check the disk", tail.file.path)
@@ -131,10 +163,16 @@ class RecordStorage(StableStorage):
             raise
 
     def _end_earlier_tail(self) -> None:
+        """Move the entries of the tail file that an earlier process has left into the database.
+
+        If there is no space, the node still starts, and the next transaction moves the entries.
+        """
         try:
             self._end_tail()
         except StorageFull:
-            if self._tail.entries:  # the process can have died between a write and its flush
+            # The earlier process can have died between a write and its flush. This node may
+            # acknowledge the entries of that write, so they must be durable.
+            if self._tail.entries:
                 with os_errors(self._tail.file.path, "sync"):
                     self._tail.file.sync()
 
@@ -245,6 +283,8 @@ class RecordStorage(StableStorage):
         )
 
     def _with_tail(self, measure: Callable[[], StorageSpace]) -> Callable[[], StorageSpace]:
+        """Return a function like `measure` that also counts the entries in the tail file."""
+
         def check() -> StorageSpace:
             size_bytes, space = self._tail.size_bytes, measure()
             return replace(space, log_bytes=space.log_bytes + size_bytes)
@@ -288,10 +328,15 @@ class RecordStorage(StableStorage):
                 self._write(batch)
 
     def _may_exceed_limit(self, batch: WriteBatch) -> bool:
-        """Return True if the storage quota allows `batch`, although the database had no space.
+        """Return True if `batch` may exceed the size limit of the database, which has refused it.
 
-        A large entry needs consecutive pages, but the free pages of LMDB can be scattered. Votes
-        and entries of the framework must also be stored if the limit was reduced.
+        A failed write stops the node, so the limit is exceeded in two cases if the storage quota is
+        on:
+
+        - The proposals in `batch` fit according to the quota. LMDB can still refuse them, because a
+          large entry needs consecutive pages, and the free pages can be scattered.
+        - `batch` has no data of proposals. Votes and raftify's own entries must be stored even if
+          an operator has reduced the limit below the size of the log.
         """
         check = self.space_check()
         if check is None or not self._reserve_bytes:
@@ -309,6 +354,8 @@ class RecordStorage(StableStorage):
                 if self._append_to_tail(view, change):
                     return
                 assert self._identity is not None
+                # There may be no tail file yet. Create it for the next appends: the transaction
+                # below records that the file is in use.
                 self._tail.start(self._identity.store_id, view.txn_id)
             if change.state.snapshot is not view.state.snapshot:
                 self._files.check(decode_descriptor(change.state.snapshot))
@@ -317,7 +364,10 @@ class RecordStorage(StableStorage):
                 self._files.set_latest(decode_descriptor(change.state.snapshot))
 
     def _append_to_tail(self, view: _View, change: LogChange) -> bool:
-        """Store `change` with one flush. Return False if the file or the cache has no room."""
+        """Store `change` in the tail file. Return False if it needs a transaction instead.
+
+        The cache must be able to keep all entries of the file, because reads never use the file.
+        """
         tail = self._tail
         encoded = encode_entries(change.entries)
         sizes = [*map(len, encoded)]
@@ -352,7 +402,7 @@ class RecordStorage(StableStorage):
                 self._commit(LogChange(state), garbage_blocks=_BLOCKS_PER_WRITE)
                 if self._env.is_more_than_half_full():
                     self._free_pages(state)
-                # Otherwise the next transactions delete the remaining blocks.
+            # If a full disk has prevented the use of a tail file, there may be space now.
             self._tail.may_start = True
 
     def reclaim_space(self) -> None:
@@ -369,6 +419,7 @@ class RecordStorage(StableStorage):
                 return
             if store_id:
                 store_ids[node_id] = store_id
+            # None deletes the record.
             meta = {schema.store_id_key(node_id): store_id.encode() or None}
             self._commit(LogChange(view.state), meta)
             self._store_ids = store_ids
@@ -376,10 +427,10 @@ class RecordStorage(StableStorage):
     def recover(self, address: str = "") -> None:
         """Continue the cluster with this node as its only member, in one transaction.
 
-        For the permanent loss of the majority, or after an attack has raised the term. The log must
-        not be empty. The node keeps its id and its name. All entries are kept and count as
+        Use it after the permanent loss of the majority, or after an attack has raised the term. The
+        log must not be empty. The node keeps its id and its name. All entries are kept and count as
         committed. The cluster gets a new unique id, so that the old members cannot take part. A
-        copied store gets a new store id.
+        copied store gets a new store id, and no longer counts as a copy.
 
         Args:
             address: new `host:port` of the node; by default the address in the membership.
@@ -400,9 +451,11 @@ class RecordStorage(StableStorage):
             meta: dict[bytes, bytes | None] = {
                 schema.IDENTITY_KEY: schema.encode_identity(identity),
                 schema.ORIGIN_KEY: schema.encode_origins(existing_origins(self._origin)),
+                # The value None deletes the proofs of the old members.
                 **dict.fromkeys(map(schema.store_id_key, self._store_ids)),
             }
-            self._tail.stop()  # its records depend on the store id
+            # The tail records contain a hash of the store id, which can change here.
+            self._tail.stop()
             with self._env.reserved_space():
                 self._commit(change, meta)
             self._identity = identity
@@ -410,7 +463,11 @@ class RecordStorage(StableStorage):
             self._was_copied = False
 
     def _entries_with_high_terms(self) -> list[Entry]:
-        """Return the entries with a term above `MAX_RECOVERED_TERM`. Terms never decrease."""
+        """Return the entries with a term above `MAX_RECOVERED_TERM`.
+
+        Terms never decrease, so these entries are at the end of the log, and a binary search finds
+        the first one.
+        """
         indexes = range(self.first_index(), self.last_index() + 1)
         low = indexes.start + bisect_right(indexes, MAX_RECOVERED_TERM, key=self.term)
         return self.entries(low, indexes.stop)
@@ -419,6 +476,11 @@ class RecordStorage(StableStorage):
         return self._write_before_close if self._tail.stored_mark.is_open else None
 
     def _write_before_close(self) -> None:
+        """Move the entries of the tail file into the database.
+
+        A failure causes only a warning: the entries are durable in the file, and the next start
+        moves them.
+        """
         with self._write_lock:
             if self._view is None or self._is_write_unfinished:
                 return
@@ -436,13 +498,14 @@ class RecordStorage(StableStorage):
                     self._release()
 
     def _end_tail(self) -> None:
-        """Move all entries to the database, and remove the tail file."""
+        """Move the entries of the tail file into the database, and remove the file."""
         self._tail.stop()
         if self._tail.mark() != self._tail.stored_mark:
             with self._env.reserved_space():
                 self._commit(LogChange(self._state()))
 
     def _release(self) -> None:
+        """Close the files without a write, and release the lock of the directory."""
         with self._view_changed:
             self._view = None
             self._view_changed.notify_all()
@@ -455,6 +518,7 @@ class RecordStorage(StableStorage):
     # -- helpers for changes ----------------------------------------------------------------
 
     def _current(self) -> _View:
+        """Return the current view. Raises StorageError if the storage is closed."""
         view = self._view
         if view is None:
             raise StorageError(f"the log in {self._env.path.parent} is closed")
@@ -482,7 +546,8 @@ class RecordStorage(StableStorage):
         """Store the entries of the tail file, `change` and `meta` in one transaction.
 
         Args:
-            meta: records to write; None deletes one.
+            change: a change that was checked against the current view.
+            meta: data to write to the database `meta`, by key. The value None deletes a record.
             garbage_blocks: delete up to this number of compacted blocks.
         """
         view = self._current()
@@ -508,12 +573,16 @@ class RecordStorage(StableStorage):
             checksums = records.put_state(env, txn, view.state, state, checksums)
         self._has_garbage = has_garbage
         self._checksums = checksums
+        # `sizes` begins with the entries of the tail file, which are in the cache already.
         self._publish(view, change, sizes[len(sizes) - len(change.entries) :])
         tail.on_stored(mark)
         self._is_write_unfinished = False
 
     def _publish(self, view: _View, change: LogChange, sizes: Sequence[int]) -> None:
-        """Make the last committed transaction visible to readers."""
+        """Make the last committed transaction visible to readers.
+
+        `view` is the view before `change`, and `sizes` are the encoded sizes of `change.entries`.
+        """
         cache, generation = view.cache, view.generation
         if change.discard_all:
             cache = EntryCache(change.state.compacted_index + 1)
@@ -546,6 +615,7 @@ class RecordStorage(StableStorage):
                 continue
 
     def _term_in(self, view: _View, index: int) -> int:
+        """Return the term of the entry at `index` in `view`. Can raise _StaleView."""
         if index == view.state.compacted_index:
             return view.state.compacted_term
         view.state.check_range(index, index + 1)
@@ -559,6 +629,10 @@ class RecordStorage(StableStorage):
     def _entries_in(
         self, view: _View, low: int, high: int, max_size_bytes: int | None
     ) -> list[Entry]:
+        """Return the result of `entries` for `view`: first from the database, then from the cache.
+
+        Raises _StaleView like `_read_blocks`.
+        """
         view.state.check_range(low, high)
         limit = NO_LIMIT if max_size_bytes is None else max_size_bytes
         taken: list[Entry] = []
@@ -569,6 +643,8 @@ class RecordStorage(StableStorage):
             else:
                 parts = self._entries_on_disk(view, at, high, limit - size)
             for part in parts:
+                # Take the entries that fit into the limit. The first entry of the result is taken
+                # even if it is larger.
                 sums = list(accumulate(map(len, encode_entries(part)), initial=size))
                 taken += part[: max(bisect_right(sums, limit) - 1, 0 if taken else 1)]
                 if (size := sums[-1]) > limit:
@@ -585,7 +661,8 @@ class RecordStorage(StableStorage):
         else:
             blocks = self._read_blocks(view, low, high, min(max_bytes, entry_blocks.READ_BYTES))
         for block in blocks:
-            # With a small limit, most entries of the block need not be decoded.
+            # At most this number of entries fits into `max_bytes`. With a small limit, the rest of
+            # the block need not be decoded.
             most = max_bytes // (min(map(len, block.encoded)) or 1) + 1
             end = min(high, max(low, block.first_index) + most)
             yield block.entries(low, end, self._env.path)
@@ -603,7 +680,8 @@ class RecordStorage(StableStorage):
             if current.generation != view.generation or low <= current.state.compacted_index:
                 raise _StaleView
             with self._env.reading() as txn:
-                # A new transaction can see a commit before `_publish` has replaced the view.
+                # A read transaction can see a commit before `_publish` has replaced the view. That
+                # commit may have replaced entries, so wait for its view and check again.
                 if txn.id() == current.txn_id:
                     blocks = entry_blocks.read_blocks(self._env, txn, low, high, max_bytes)
                     self._last_block = (view.generation, blocks[-1])
@@ -611,7 +689,10 @@ class RecordStorage(StableStorage):
             self._wait_for_next_view(current)
 
     def _wait_for_next_view(self, view: _View) -> None:
-        """Wait until the writer, which has already committed, has replaced `view`."""
+        """Wait until the writer, which has already committed, has replaced `view`.
+
+        If no new view comes, the commit was not one of this object. Raises StorageError then.
+        """
         with self._view_changed:
             if not self._view_changed.wait_for(lambda: self._view is not view, _PUBLISH_TIMEOUT):
                 raise StorageError(
@@ -638,11 +719,12 @@ class _View:
 
     state: LogState
     cache: EntryCache
-    #: Increases when entries are replaced. Blocks of different generations must not be combined.
+    #: Increases each time a write deletes entries that were not compacted. Views of one generation
+    #: have the same entry at each index that both contain.
     generation: int
-    #: Number of the transaction that stored this state.
+    #: Number of the last transaction of the database. An append to the tail file keeps it.
     txn_id: int
 
 
 class _StaleView(Exception):
-    """The entries to read are no longer those of the view."""
+    """A write has replaced or compacted the entries to read. The reader must use the new view."""

@@ -1,4 +1,8 @@
-"""`LogView`: how `LogReader` opens a log that a running node may be writing to."""
+"""`LogView`: how `LogReader` opens a log that a running node may be writing to.
+
+The reader does not lock the log directory, so the node in another process can change the files
+between two reads. `retry_on_concurrent_write` repeats a read that may have failed for this reason.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,7 @@ T = TypeVar("T")
 
 #: How often an operation is tried if the node keeps writing during it.
 _MAX_ATTEMPTS: Final = 100
-#: How often corruption must be found until it is reported.
+#: StorageCorrupted is raised when this number of attempts have found corruption.
 _CORRUPTION_ATTEMPTS: Final = 3
 
 

@@ -1,11 +1,25 @@
 """`RocksEnvironment`, a RocksDB database with the same interface as an LMDB file.
 
-RocksDB has one key space, so the keys of `log` begin with "l" and those of `meta` with "m". One
-more record has the number of the last transaction and the number of blocks in `log`. LMDB keeps
-both itself, but RocksDB does not.
+`RecordStorage` needs two databases, numbered transactions and cursors. This module builds them from
+RocksDB's single key space, its iterators and its write batches:
 
-A transaction reads through a RocksDB iterator, which sees the database as it was when the iterator
-was created. The snapshots of rocksdict cannot be used for this: their iterators see later writes.
+- The keys of `log` begin with "l", and those of `meta` with "m". The record "c" has the number of
+  the last transaction and the number of blocks in `log`, which LMDB keeps itself.
+- A transaction reads through a RocksDB iterator, which sees the database as it was when the
+  iterator was created. The snapshots of rocksdict cannot be used for this: their iterators see
+  later writes.
+- A write transaction collects its changes in memory, and its own reads see them. The commit writes
+  them as one batch, and then syncs RocksDB's write-ahead log.
+
+RocksDB shows a batch to new iterators before the sync. For example, transaction 8 is written, and a
+reader begins during its sync. The reader gets `_before_write`, an iterator that was created before
+the write, and so it sees transaction 7.
+
+Invariants:
+
+- A read transaction sees only synced transactions.
+- After a failed commit, all writes fail, and readers see the state before that commit.
+- Only one read transaction is open at a time, because readers can share `_before_write`.
 """
 
 from __future__ import annotations
@@ -56,9 +70,10 @@ class RocksEnvironment:
         self.path = path
         self.log_db = _LOG_PREFIX
         self.meta_db = _META_PREFIX
-        # `close` must wait for an open read transaction.
+        #: Held during each read transaction. `close` waits for it.
         self._read_lock = threading.Lock()
-        #: While a write is not synced, also after its failure: shows readers the state before it.
+        #: An iterator with the state before the current commit. It is set from the start of a
+        #: commit until its sync has succeeded, so it stays set after a failure.
         self._before_write: rocksdict.RdictIter | None = None
         with self._translate_errors("open"):
             self._db = rocksdict.Rdict(
@@ -84,7 +99,10 @@ class RocksEnvironment:
             yield transaction
 
     def _synced_state(self) -> rocksdict.RdictIter:
-        current = self._db.iter()  # first, because a write can begin at any time
+        """Return an iterator that sees only synced transactions."""
+        # The iterator is created before `_before_write` is read. In the other order, a commit could
+        # begin between the two steps, and the iterator would see its batch before the sync.
+        current = self._db.iter()
         return self._before_write or current
 
     @contextlib.contextmanager
@@ -115,7 +133,8 @@ class RocksEnvironment:
         batch.put(_COUNTS_KEY, schema.pack_record(_COUNTS_KEY, _COUNTS.pack(txn_id, block_count)))
         self._before_write = self._db.iter()
         with self._translate_errors("write to"):
-            # With the option `sync`, `write` would hold the GIL while it waits for the disk.
+            # The sync is a separate call: with the option `sync`, `write` would hold the GIL while
+            # it waits for the disk.
             self._db.write(batch)
             self._db.flush_wal(sync=True)
         self._before_write = None
@@ -195,9 +214,11 @@ class ReadTransaction:
         self._id, self.count, self._counted_db = txn_id, count, counted_db
 
     def close(self) -> None:
-        """Release the iterator, because it keeps the database locked, also after its `close`.
+        """Release the iterator.
 
-        A traceback can keep this object and local variables, so no method may copy the iterator.
+        An iterator keeps the database locked, even after the database was closed. A traceback can
+        keep this object and the local variables of its methods alive. So the attribute is deleted,
+        and no method may store the iterator in a local variable.
         """
         del self._iterator
 
@@ -269,6 +290,7 @@ class WriteTransaction(ReadTransaction):
         super().__init__(iterator)
         #: New values by key with prefix. The value of a deleted record is None.
         self.changes: dict[bytes, bytes | None] = {}
+        #: The keys of `changes` in sorted order, so that a cursor finds the next changed record.
         self._changed_keys: list[bytes] = []
         #: Databases in which all records are deleted before `changes` are made.
         self.dropped: set[bytes] = set()

@@ -90,6 +90,7 @@ class RocksView(LogView):
     for it is needed.
     """
 
+    #: RocksDB has no table of readers, so a node can always start while this view is open.
     is_registered_reader = True
 
     def __init__(self, database: Path) -> None:
