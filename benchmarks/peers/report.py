@@ -47,7 +47,7 @@ def flush_time(disk: str) -> str:
     return f"ms per flush ({disk})"
 
 
-#: The minimum rate of raftify relative to etcd, and relative to hashicorp/raft (issue 34).
+#: The minimum rate of raftify relative to etcd, and relative to hashicorp/raft.
 _USER_TARGETS = {READ_64: 2, CALL_64: 2.4, THREADS_16: 1, CALL_1: 0.45, LOCK: 0.45}
 _LOCAL_TARGETS = {SLOW: {1: 0.9, 64: 1.5}, FAST: {1: 0.35, 64: 0.8, 256: 0.95, 1024: 1.3}}
 

@@ -1,4 +1,4 @@
-"""The state machines of the README, the guides and the examples accept any bytes (issue 15)."""
+"""The state machines of the README, the guides and the examples accept any bytes."""
 
 from __future__ import annotations
 

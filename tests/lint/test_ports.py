@@ -20,7 +20,7 @@ def test_each_worker_has_its_own_range_below_the_ephemeral_ports() -> None:
 
 
 def test_documented_ports_are_not_ephemeral() -> None:
-    """The system could use such a port for a connection while a node is stopped (issue 13)."""
+    """The system could use such a port for a connection while a node is stopped."""
     pages = [TOP / "README.md", TOP / "Makefile"]
     for folder in ("docs", "examples", "raftify"):
         pages += [p for p in (TOP / folder).rglob("*") if p.suffix in (".md", ".py", ".toml")]

@@ -85,6 +85,15 @@ def test_old_terms_are_found_in_names_and_phrases() -> None:
     ]
 
 
+def test_no_file_cites_a_number_that_a_reader_cannot_look_up() -> None:
+    """Our issues and the numbered rules of our plans are not in the repository."""
+    citation = re.compile(r"(?i)(?<![a-z])(issue|schedule|rule)s?[ _]#?\d+")
+    assert citation.search("test_schedule_14_a_timer")
+    assert not [
+        (path, found[0]) for path in files() if (found := citation.search(path.read_text()))
+    ]
+
+
 def test_no_old_terms() -> None:
     problems = [
         f"{path.relative_to(ROOT)}:{number}: {old!r}: write {new!r}"

@@ -112,7 +112,7 @@ async def test_a_thread_that_stays_alive_is_reported_and_its_output_ignored(
     assert await node.call(Work.add) == 2
 
 
-async def test_schedule_18_a_hanging_read_delays_nothing_and_releases_its_pages(
+async def test_a_hanging_read_delays_nothing_and_releases_its_pages(
     node: Node[Work], tmp_path: Path
 ) -> None:
     async def growth() -> int:

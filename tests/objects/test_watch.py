@@ -1,4 +1,4 @@
-"""`watch` on nodes and clients, and schedule 21."""
+"""`watch` on nodes and clients, also while members fall behind, restart or recover."""
 
 from __future__ import annotations
 
@@ -309,7 +309,7 @@ async def test_a_watch_waits_for_a_while_if_its_member_has_no_room(
 
 
 @replicated(Bank)
-async def test_schedule_21_a_a_member_that_is_behind_waits(members: Members) -> None:
+async def test_a_member_that_is_behind_waits(members: Members) -> None:
     leader, behind, _ = await members.roles()
     await deposit(members, leader)
     members.cluster.network.isolate(behind.name)
@@ -328,7 +328,7 @@ async def first_balances(caller: Any, after: int, count: int) -> list[int | None
 
 
 @replicated(Bank)
-async def test_schedule_21_b_a_restarted_member_has_all_changes_or_says_so(
+async def test_a_restarted_member_has_all_changes_or_says_so(
     members: Members,
 ) -> None:
     leader, second, _ = await members.roles()
@@ -350,7 +350,7 @@ async def test_schedule_21_b_a_restarted_member_has_all_changes_or_says_so(
 
 
 @replicated(Bank)
-async def test_schedule_21_c_a_rejected_entry_is_not_shown(members: Members) -> None:
+async def test_a_rejected_entry_is_not_shown(members: Members) -> None:
     leader, second, _ = await members.roles()
     revision = await deposit(members, leader)
     closed = LoggedTransaction(revision + 1, "close", Changes({b"accounts\0ann\0\0": None}))
@@ -362,7 +362,7 @@ async def test_schedule_21_c_a_rejected_entry_is_not_shown(members: Members) -> 
 
 
 @replicated(Bank, invariants=False)
-async def test_schedule_21_d_a_watch_does_not_continue_after_a_recovery(members: Members) -> None:
+async def test_a_watch_does_not_continue_after_a_recovery(members: Members) -> None:
     leader, survivor, third = await members.roles()
     client = SimulatedClient(Bank, members.cluster)
     kept = await deposit(members, survivor)

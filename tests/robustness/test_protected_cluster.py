@@ -1,4 +1,4 @@
-"""Machines in separate network namespaces form a cluster with one more argument (issue 31).
+"""Machines in separate network namespaces form a cluster with one more argument.
 
 The test runs this module as a program, because the program must enter new namespaces.
 """

@@ -1,4 +1,4 @@
-"""Large responses: their limit, their steps and their single revision (issue 33, decision 45)."""
+"""Large responses: their limit, their steps and their single revision (decision 45)."""
 
 from __future__ import annotations
 

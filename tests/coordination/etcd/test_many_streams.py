@@ -1,4 +1,4 @@
-"""The end of thousands of streams must not block the event loop. 10,000 need seconds (issue 33)."""
+"""The end of thousands of streams must not block the event loop. 10,000 need seconds."""
 
 from __future__ import annotations
 

@@ -163,7 +163,7 @@ async def open_long_call(server: Server, name: str) -> Any:
 async def test_idle_calls_leave_room_for_short_ones(
     server: Server, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
-    """Issue 33. Without the separate limits, Put would be rejected or wait in the client."""
+    """Without the separate limits, Put would be rejected or wait in the client."""
     if "connection" in limit:
         monkeypatch.setattr(channel, "_MIN_NEW_CALLS", 30)
     await server.start(max_client_calls=2 if "connection" in limit else 1)
@@ -236,7 +236,7 @@ async def start_held_put(server: Server) -> tuple[Any, asyncio.Event]:
 async def test_a_stopping_member_finishes_running_writes_and_refuses_new_ones(
     server: Server,
 ) -> None:
-    """Issue 33. The follower stops first, and then the leader."""
+    """The follower stops first, and then the leader."""
     await server.start()
     follower = Server(server.stack, server.path.with_name("follower"))
     await follower.start(server.address)
@@ -336,7 +336,7 @@ async def test_large_events_fail_unless_they_are_fragments(server: Server) -> No
 
 
 async def test_the_version_enables_progress_requests_in_kubernetes(server: Server) -> None:
-    """Issue 33. Kubernetes requires 3.5.13. Maintenance scripts defragment after the status."""
+    """Kubernetes requires 3.5.13. Maintenance scripts defragment after the status."""
     await server.start()
     assert (await server.call("Status", pb.StatusRequest())).version == "3.5.24"
     assert (await server.call("Defragment", pb.DefragmentRequest())).header.revision == 1

@@ -56,7 +56,7 @@ def test_the_memory_follows_the_quota(kind: str) -> None:
 
 
 def test_the_history_keeps_69_updates_of_a_large_key_until_its_limit_is_lowered() -> None:
-    """Issue 33: a paginated list failed, because its revision was compacted after a second."""
+    """A paginated list failed, because its revision was compacted after a second."""
     state, value = Coordination(), bytes(MIB)
     first, *_ = (state.put(Put(b"a", value)).revision for _ in range(100))
     assert state.range(Range(b"a", revision=first)).kvs[0].version == 1

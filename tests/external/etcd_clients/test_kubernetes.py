@@ -1,4 +1,4 @@
-"""kube-apiserver and the controller manager store their objects in three members (issue 33)."""
+"""kube-apiserver and the controller manager store their objects in three members."""
 
 from __future__ import annotations
 

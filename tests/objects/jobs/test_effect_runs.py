@@ -102,7 +102,7 @@ async def start(members: Members, function: Any, *args: object) -> None:
 
 
 @replicated(Agency)
-async def test_schedule_22_a_the_effect_of_an_uncommitted_command_never_runs(
+async def test_the_effect_of_an_uncommitted_command_never_runs(
     members: Members,
 ) -> None:
     cluster, (leader, *others) = members.cluster, await members.roles()
@@ -120,7 +120,7 @@ async def test_schedule_22_a_the_effect_of_an_uncommitted_command_never_runs(
 
 
 @replicated(Agency)
-async def test_schedule_22_b_two_leaders_run_an_effect_with_one_key_and_store_one_result(
+async def test_two_leaders_run_an_effect_with_one_key_and_store_one_result(
     members: Members,
 ) -> None:
     cluster, leader = members.cluster, await members.cluster.leader()

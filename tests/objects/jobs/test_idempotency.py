@@ -1,4 +1,4 @@
-"""Calls with an idempotency key (rule 33)."""
+"""Calls with an idempotency key."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The definition of effects, and the way of their outcomes to `then` (rule 31)."""
+"""The definition of effects, and the way of their outcomes to `then`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Periodic commands after outages, wrong clocks and new releases (rule 29)."""
+"""Periodic commands after outages, wrong clocks and new releases."""
 
 from __future__ import annotations
 

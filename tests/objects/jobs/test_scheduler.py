@@ -55,7 +55,7 @@ async def rings(members: Members) -> list[str]:
 
 
 @replicated(Tower)
-async def test_schedule_14_a_timer_that_stops_each_leader_ends_and_spares_its_batch(
+async def test_a_timer_that_stops_each_leader_ends_and_spares_its_batch(
     members: Members,
 ) -> None:
     cluster, leaders = members.cluster, list[Any]()

@@ -1,4 +1,4 @@
-"""Timers as records and steps (rules 24 and 28 to 30 of the transactions)."""
+"""Timers as records and steps."""
 
 from __future__ import annotations
 

@@ -59,7 +59,7 @@ async def failure_between_two_commands(node: Node[Hazards], command: Any, *args:
     return str(error)
 
 
-async def test_schedule_14_a_command_that_holds_the_gil_fails_alone(
+async def test_a_command_that_holds_the_gil_fails_alone(
     node: Node[Hazards], caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):
@@ -72,7 +72,7 @@ async def test_schedule_14_a_command_that_holds_the_gil_fails_alone(
     assert " in hold_gil" in caplog.text
 
 
-async def test_schedule_14_a_command_that_takes_all_memory_fails_alone(node: Node[Hazards]) -> None:
+async def test_a_command_that_takes_all_memory_fails_alone(node: Node[Hazards]) -> None:
     total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     assert "MemoryError" in await failure_between_two_commands(node, Hazards.take_memory, total)
     child, _, _ = await node.call(Hazards.process)
@@ -80,7 +80,7 @@ async def test_schedule_14_a_command_that_takes_all_memory_fails_alone(node: Nod
 
 
 @pytest.mark.long  # the delays between the attempts take three seconds
-async def test_schedule_14_timers_that_harm_their_process_become_dead_letters(
+async def test_timers_that_harm_their_process_become_dead_letters(
     node: Node[Hazards],
 ) -> None:
     count, term = await node.call(Hazards.add), node.raft.metrics().term

@@ -121,7 +121,7 @@ def name_of(kind: type[State]) -> str:
 
 
 @replicated(Freezing)
-async def test_schedule_15_an_old_leader_executes_nothing(members: Members) -> None:
+async def test_an_old_leader_executes_nothing(members: Members) -> None:
     a, _, c = await members.roles()
     await deposit(members, a)
     await install(members, Plain, c)
@@ -146,7 +146,7 @@ async def test_the_leader_logs_a_switch(members: Members, caplog: pytest.LogCapt
 
 
 @replicated(Plain)
-async def test_schedule_16_a_return_that_loses_fields_needs_an_operator(
+async def test_a_return_that_loses_fields_needs_an_operator(
     members: Members, caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b, c = await members.roles()
@@ -214,7 +214,7 @@ async def test_an_approval_whose_entry_is_in_the_log_is_not_rejected(members: Me
 
 
 @replicated(Doubling)
-async def test_schedule_17_a_lower_version_never_runs(members: Members) -> None:
+async def test_a_lower_version_never_runs(members: Members) -> None:
     a, b, c = await members.roles()
     assert await deposit(members, a) == 2
     await install(members, Plain, b, c)
@@ -229,7 +229,7 @@ async def test_schedule_17_a_lower_version_never_runs(members: Members) -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 @replicated(V1)
-async def test_schedule_23_a_rolling_release_fails_no_request(members: Members, seed: int) -> None:
+async def test_a_rolling_release_fails_no_request(members: Members, seed: int) -> None:
     loop, nodes = asyncio.get_running_loop(), await members.roles()
     results: list[int] = []
     pauses: list[float] = []

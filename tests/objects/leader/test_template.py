@@ -128,7 +128,7 @@ async def test_a_module_that_starts_its_node_is_refused(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
-async def test_schedule_14_a_restart_ends_a_frozen_thread_and_a_child_ends_with_its_member(
+async def test_a_restart_ends_a_frozen_thread_and_a_child_ends_with_its_member(
     tmp_path: Path,
 ) -> None:
     """The class is in `__main__`. The current directory has a module that no process may import."""

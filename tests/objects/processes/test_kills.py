@@ -67,7 +67,7 @@ async def inject_faults(cluster: ThreeProcesses[Ledger], transfers: Transfers) -
         await cluster.start(*victims)
         await transfers.continue_for(300)
     with pytest.raises(CommandFailed, match="time limit"):
-        await cluster.client.call(Ledger.hold_gil)  # schedule 14
+        await cluster.client.call(Ledger.hold_gil)
     await cluster.client.raft.make_snapshot()
     await transfers.continue_for(300)
 

@@ -200,9 +200,7 @@ def test_a_record_is_read_once() -> None:
 
 
 @pytest.mark.parametrize("count", [3000, pytest.param(1_000_000, marks=pytest.mark.long)])
-def test_schedule_13_clear_works_and_a_loop_fails_alone(
-    count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_clear_works_and_a_loop_fails_alone(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "MAX_TOUCHED_RECORDS", count // 10)
     store = filled("numbers", count, 0)
     store.view = Overlay(store.records)

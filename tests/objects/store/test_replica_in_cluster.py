@@ -121,7 +121,7 @@ async def test_a_stop_under_load_is_clean(cluster: Cluster, tmp_path: Path) -> N
 
 
 @simulated(0)
-async def test_schedule_11_a_torn_file_is_not_opened_after_a_power_failure(
+async def test_a_torn_file_is_not_opened_after_a_power_failure(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     members = Members(cluster, tmp_path)
@@ -143,7 +143,7 @@ async def test_schedule_11_a_torn_file_is_not_opened_after_a_power_failure(
 
 
 @simulated(0, snapshot_keep_entries=0)
-async def test_schedule_12a_a_store_behind_the_saved_snapshot_is_rebuilt(
+async def test_a_store_behind_the_saved_snapshot_is_rebuilt(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     members = Members(cluster, tmp_path)
@@ -171,7 +171,7 @@ async def test_schedule_12a_a_store_behind_the_saved_snapshot_is_rebuilt(
 
 @pytest.mark.parametrize("has_other_entries", [True, False])
 @simulated(0, invariants=False)
-async def test_schedules_12b_and_12c_a_store_without_its_entry_in_the_log_is_rebuilt(
+async def test_a_store_without_its_entry_in_the_log_is_rebuilt(
     cluster: Cluster, tmp_path: Path, has_other_entries: bool
 ) -> None:
     members = Members(cluster, tmp_path)
@@ -472,7 +472,7 @@ async def test_a_snapshot_is_due_when_the_log_is_larger_than_the_records(
 
 
 @simulated(0)
-async def test_schedule_19_the_quota_keeps_space_for_copies_and_allows_a_deletion(
+async def test_the_quota_keeps_space_for_copies_and_allows_a_deletion(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     members, disk_bytes = Members(cluster, tmp_path), 4 << 20
@@ -500,9 +500,7 @@ def fill(path: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.parametrize("installs", [False, True])
-async def test_schedule_19_a_member_with_a_full_disk_skips_nothing(
-    tmp_path: Path, installs: bool
-) -> None:
+async def test_a_member_with_a_full_disk_skips_nothing(tmp_path: Path, installs: bool) -> None:
     """With `installs`, the disk is full when the member starts and receives a snapshot."""
     with small_disk(tmp_path / "small", 4) as disk:
         directories = [tmp_path / "1", tmp_path / "2", disk, disk]

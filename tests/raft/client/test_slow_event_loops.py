@@ -1,4 +1,4 @@
-"""Clients of processes whose program blocks the event loop in each iteration (issue 32)."""
+"""Clients of processes whose program blocks the event loop in each iteration."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Only the user of a node can read its files (issue 15)."""
+"""Only the user of a node can read its files."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The checks before a repair, and the bug report, with constructed nodes (issue 32)."""
+"""The checks before a repair, and the bug report, with constructed nodes."""
 
 from __future__ import annotations
 

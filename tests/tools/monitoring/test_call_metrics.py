@@ -1,4 +1,4 @@
-"""The metrics show what callers see, and what the members measure (issue 32)."""
+"""The metrics show what callers see, and what the members measure."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What an operator sees during partial failures (issue 32). Runs in virtual time."""
+"""What an operator sees during partial failures. Runs in virtual time."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""An invalid entry or query fails one request (issue 15)."""
+"""An invalid entry or query fails one request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Clusters in which a flush takes longer than the election timeout, in virtual time (issue 32)."""
+"""Clusters in which a flush takes longer than the election timeout, in virtual time."""
 
 from __future__ import annotations
 

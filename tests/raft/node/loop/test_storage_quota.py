@@ -1,4 +1,4 @@
-"""The storage quota (issue 15, decision 25): a client that writes without end stops no node."""
+"""The storage quota (decision 25): a client that writes without end stops no node."""
 
 from __future__ import annotations
 

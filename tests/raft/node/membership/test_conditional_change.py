@@ -1,4 +1,4 @@
-"""A change with `if_index` applies only to the membership that its caller has read (issue 32)."""
+"""A change with `if_index` applies only to the membership that its caller has read."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Text and addresses from other programs cannot forge output or select a socket (issue 15)."""
+"""Text and addresses from other programs cannot forge output or select a socket."""
 
 from __future__ import annotations
 

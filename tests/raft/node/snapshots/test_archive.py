@@ -53,7 +53,7 @@ async def test_compacted_entries_are_archived(
 async def test_the_working_directory_may_change(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The log, the snapshots and the archive stay in the folders of relative paths (issue 13)."""
+    """The log, the snapshots and the archive stay in the folders of relative paths."""
     (tmp_path / "elsewhere").mkdir()
     monkeypatch.chdir(tmp_path)
     async with LocalCluster(Path("data"), **SETTINGS, compacted_log_dir="archive") as cluster:

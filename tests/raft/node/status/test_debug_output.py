@@ -1,4 +1,4 @@
-"""Any client may call DebugNode, so its response has no data and no store ids (issue 15)."""
+"""Any client may call DebugNode, so its response has no data and no store ids."""
 
 from __future__ import annotations
 

@@ -61,7 +61,7 @@ async def test_a_lost_quorum_is_reported_once_and_then_rarely(
 async def test_a_follower_that_is_cut_off_logs_one_line(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Issue 32: it logged that no write is possible, and one line for each healthy member."""
+    """It logged that no write is possible, and one line for each healthy member."""
     leader = await cluster.leader()
     follower = next(node for node in cluster.running() if node is not leader)
     cluster.network.isolate(follower.name)

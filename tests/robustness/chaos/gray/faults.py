@@ -1,4 +1,7 @@
-"""The gray failures of issue 32. Real processes and the simulation use the same list."""
+"""The gray failures: a member or a link is slow or partly broken.
+
+Real processes and the simulation use the same list.
+"""
 
 from __future__ import annotations
 

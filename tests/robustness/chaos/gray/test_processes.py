@@ -1,4 +1,4 @@
-"""Gray failures of real processes (issue 32). `test_simulation.py` also checks the latency."""
+"""Gray failures of real processes. `test_simulation.py` also checks the latency."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The gray failures of issue 32 in virtual time, with the checks of the real processes."""
+"""The gray failures in virtual time, with the checks of the real processes."""
 
 from __future__ import annotations
 

@@ -51,7 +51,7 @@ def next_entry(replica: Replica, changes: Changes) -> bytes:
 
 
 @replicated(Ledger)
-async def test_schedule_1_a_deposed_leader_returns_no_exception(members: Members) -> None:
+async def test_a_deposed_leader_returns_no_exception(members: Members) -> None:
     old, other, _ = await roles_with_sessions(members)
     old.raft.runtime_config.tick = False  # it does not notice that it has no quorum
     members.cluster.network.isolate(old.name)
@@ -65,7 +65,7 @@ async def test_schedule_1_a_deposed_leader_returns_no_exception(members: Members
 
 
 @replicated(Ledger)
-async def test_schedule_2_an_entry_does_not_fit_the_replacement_of_its_base(
+async def test_an_entry_does_not_fit_the_replacement_of_its_base(
     members: Members, gate: Gate
 ) -> None:
     leader, *_ = await roles_with_sessions(members)
@@ -85,7 +85,7 @@ async def test_schedule_2_an_entry_does_not_fit_the_replacement_of_its_base(
 
 @pytest.mark.parametrize("has_expired", [False, True])
 @replicated(Ledger)
-async def test_schedule_3_a_repetition_of_a_request_in_the_overlay(
+async def test_a_repetition_of_a_request_in_the_overlay(
     members: Members, gate: Gate, monkeypatch: pytest.MonkeyPatch, has_expired: bool
 ) -> None:
     monkeypatch.setattr(sessions, "_SEARCH_INTERVAL", 0)
@@ -115,7 +115,7 @@ async def test_schedule_3_a_repetition_of_a_request_in_the_overlay(
 @pytest.mark.parametrize(
     ("call", "expected"), [((Ledger.deposit, 1), 2), ((Ledger.append,), (2, [0, 1]))]
 )
-def test_schedule_4_an_entry_is_applied_while_the_next_one_is_executed(
+def test_an_entry_is_applied_while_the_next_one_is_executed(
     moment: str, call: tuple[Any, ...], expected: object
 ) -> None:
     replica, unapplied, numbers = Replica(None), list[bytes](), iter(range(1, 10))
@@ -149,7 +149,7 @@ def test_schedule_4_an_entry_is_applied_while_the_next_one_is_executed(
 
 
 @replicated(Ledger)
-async def test_schedule_5_a_rejected_entry_stores_no_result(members: Members, gate: Gate) -> None:
+async def test_a_rejected_entry_stores_no_result(members: Members, gate: Gate) -> None:
     leader, *_ = await members.roles()
     session = await RawSession.open(leader)
     call, entry = await gate.hold(members, session.call(0, Ledger.deposit, 1))
@@ -163,7 +163,7 @@ async def test_schedule_5_a_rejected_entry_stores_no_result(members: Members, ga
 
 @pytest.mark.parametrize("refusal", [QuotaExceeded, Overloaded, LeaderTransferring])
 @replicated(Ledger)
-async def test_schedule_6_the_log_refuses_an_entry_and_accepts_the_next_one(
+async def test_the_log_refuses_an_entry_and_accepts_the_next_one(
     members: Members, gate: Gate, refusal: type[RaftifyError]
 ) -> None:
     await enable_quota(members)
@@ -199,7 +199,7 @@ async def test_schedule_6_the_log_refuses_an_entry_and_accepts_the_next_one(
 
 
 @replicated(Ledger)
-async def test_schedule_7_a_caller_cannot_propose_an_entry(members: Members) -> None:
+async def test_a_caller_cannot_propose_an_entry(members: Members) -> None:
     leader, follower, _ = await roles_with_sessions(members)
     entry = next_entry(leader.machine, Changes({LEDGER.fields["balance"].prefix: b"\x07"}))
     stamped = STAMP.pack(SESSION_PREFIX, 1, 0, 0, 0) + LEADER_HEADER[STAMP.size :]
@@ -215,7 +215,7 @@ async def test_schedule_7_a_caller_cannot_propose_an_entry(members: Members) -> 
 
 
 @replicated(Ledger, 1)
-async def test_schedule_8_a_deadline_after_an_idle_time(members: Members) -> None:
+async def test_a_deadline_after_an_idle_time(members: Members) -> None:
     (node,) = await roles_with_sessions(members)
     await asyncio.sleep(59)
     await members.call(node, Ledger.renew, 10.0)
@@ -226,7 +226,7 @@ async def test_schedule_8_a_deadline_after_an_idle_time(members: Members) -> Non
 
 
 @replicated(Ledger, 1)
-async def test_schedule_9_a_request_has_the_time_of_its_arrival(members: Members) -> None:
+async def test_a_request_has_the_time_of_its_arrival(members: Members) -> None:
     (node,) = await members.roles()
     await members.call(node, Ledger.renew, 2.0)
     work = asyncio.create_task(members.call(node, Ledger.work, 4.0))
@@ -240,9 +240,7 @@ async def test_schedule_9_a_request_has_the_time_of_its_arrival(members: Members
 
 @pytest.mark.parametrize("source", ["log", "snapshot"])
 @replicated(Ledger)
-async def test_schedule_10_a_result_survives_the_restart_of_all_members(
-    members: Members, source: str
-) -> None:
+async def test_a_result_survives_the_restart_of_all_members(members: Members, source: str) -> None:
     cluster, nodes = members.cluster, await members.roles()
     client = SimulatedClient(Ledger, cluster).with_options(timeout=60)
     await client.call(Ledger.revision)
@@ -267,7 +265,7 @@ async def test_schedule_10_a_result_survives_the_restart_of_all_members(
 
 
 @replicated(Ledger)
-async def test_schedule_19_deletions_work_when_the_quota_is_reached(members: Members) -> None:
+async def test_deletions_work_when_the_quota_is_reached(members: Members) -> None:
     await enable_quota(members)
     leader, follower, _ = await roles_with_sessions(members)
     session = await RawSession.open(follower)
@@ -300,7 +298,7 @@ async def test_schedule_19_deletions_work_when_the_quota_is_reached(members: Mem
 
 @pytest.mark.parametrize("read", [Ledger.total, lambda ledger: ledger.balance])
 @replicated(Ledger)
-async def test_schedule_20_a_read_waits_for_the_store(members: Members, read: Any) -> None:
+async def test_a_read_waits_for_the_store(members: Members, read: Any) -> None:
     leader, follower, _ = await roles_with_sessions(members)
     follower.stall(disk=False)
     await members.call(leader, Ledger.deposit, 1)
