@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from starlette.responses import JSONResponse, Response
 
-from raftify import Membership, Metrics, Raft
+from raftify import Membership, Metrics, Peer, Raft
 
 #: The response header with the HTTP address of the leader.
 LEADER_HEADER: Final = "Kvstore-Leader"
@@ -29,10 +29,15 @@ def result_response(data: bytes) -> Response:
     return JSONResponse(result, status_code=status)
 
 
+def http_addr(peer: Peer) -> str:
+    """Return the HTTP address of a member: its metadata after a manual start, else its name."""
+    return peer.metadata.decode(errors="replace") or peer.name
+
+
 def leader_http_addr(raft: Raft) -> str:
-    """Return the HTTP address of the leader, which is its name, or "" if there is none."""
+    """Return the HTTP address of the leader, or "" if there is none."""
     leader = raft.get_peers().get(raft.get_leader_id())
-    return leader.name if leader is not None else ""
+    return http_addr(leader) if leader is not None else ""
 
 
 def membership_response(membership: Membership) -> Response:
@@ -45,7 +50,7 @@ def nodes_response(membership: Membership) -> Response:
     nodes = {
         str(node_id): {
             "raft_addr": peer.address,
-            "http_addr": peer.name,
+            "http_addr": http_addr(peer),
             "role": "voter" if node_id in voters else "learner",
         }
         for node_id, peer in membership.peers.items()

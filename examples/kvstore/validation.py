@@ -12,6 +12,8 @@ from starlette.requests import Request
 
 from examples.kvstore.commands import Command, check_text
 from examples.support.web import read_body
+from raftify import Address, Peer, Peers
+from raftify.errors import ConfigError
 
 MAX_BODY_BYTES: Final = 2 << 20
 #: Limits of the query parameter `timeout`, in seconds.
@@ -78,3 +80,33 @@ def parse_node_ids(body: Any) -> set[int]:
     if len(ids) < len(body):
         raise bad_request(f"the list contains a node id twice: {body!r:.80}")
     return ids
+
+
+def parse_peer(value: Any) -> Peer:
+    """Convert `[id, Raft address]` or `[id, Raft address, HTTP address]`.
+
+    The HTTP address becomes the metadata of the peer. The membership contains the metadata, so
+    every node knows all HTTP addresses.
+    """
+    if not isinstance(value, list) or not 2 <= len(value) <= 3:
+        raise bad_request('a node must have the form [id, "raft host:port", "http host:port"]')
+    node_id, *addresses = value
+    try:
+        for address in addresses:
+            Address.parse(check_text(address, "an address"))
+        metadata = addresses[1].encode() if len(addresses) == 2 else b""
+        return Peer(parse_node_id(node_id), addresses[0], metadata=metadata)
+    except ValueError as error:
+        raise bad_request(str(error)) from None
+
+
+def parse_peers(body: Any) -> Peers | None:
+    """Convert a list of nodes. Return None if the body is empty, `{}` or `[]`."""
+    if body in (None, {}, []):
+        return None
+    if not isinstance(body, list):
+        raise bad_request("the request body must be a list of nodes, or {} for this node alone")
+    try:
+        return Peers([parse_peer(value) for value in body])
+    except ConfigError as error:
+        raise bad_request(str(error)) from None

@@ -25,20 +25,23 @@ from examples.kvstore.validation import (
     parse_key,
     parse_node_id,
     parse_node_ids,
+    parse_peer,
+    parse_peers,
     parse_write,
     read_json,
     timeout_of,
 )
 from examples.support.web import handle_http_exception, handle_raft_error
-from raftify import Raft
+from raftify import Peer, Peers, Raft
 from raftify.errors import ConfChangeRejected, NoLeader, OutcomeUnknown, RaftifyError
 
 
 class KvApi:
-    """The HTTP API of one node."""
+    """The HTTP API of one node. `raft_addr` and `http_addr` are the addresses of this node."""
 
-    def __init__(self, raft: Raft[KvStore]) -> None:
+    def __init__(self, raft: Raft[KvStore], raft_addr: str, http_addr: str) -> None:
         self._raft = raft
+        self._this_node = Peer(raft.get_id(), raft_addr, metadata=http_addr.encode())
         # It repeats an entry if the leader fails, and the state machine receives the entry once.
         self._session = raft.session()
 
@@ -49,6 +52,8 @@ class KvApi:
                 Route("/session", self.session, methods=["POST"]),
                 Route("/read", self.read, methods=["POST"]),
                 Route("/linearizable-read", self.linearizable_read, methods=["POST"]),
+                Route("/init", self.init, methods=["POST"]),
+                Route("/add-learner", self.add_learner, methods=["POST"]),
                 Route("/change-membership", self.change_membership, methods=["POST"]),
                 Route("/transfer-leader", self.transfer_leader, methods=["POST"]),
                 Route("/snapshot", self.snapshot, methods=["POST"]),
@@ -99,6 +104,19 @@ class KvApi:
 
     # -- cluster ----------------------------------------------------------------------------
 
+    async def init(self, request: Request) -> Response:
+        """Create a cluster of the nodes in the request, or of this node alone."""
+        peers = parse_peers(await read_json(request)) or Peers([self._this_node])
+        return membership_response(await self._raft.initialize(peers, timeout=timeout_of(request)))
+
+    async def add_learner(self, request: Request) -> Response:
+        """Add a node that receives the log and does not vote. Respond when it has caught up."""
+        peer = parse_peer(await read_json(request))
+        membership = await self._raft.add_learner(
+            peer.node_id, peer.address, metadata=peer.metadata, timeout=timeout_of(request)
+        )
+        return membership_response(membership)
+
     async def change_membership(self, request: Request) -> Response:
         """Replace the set of voters."""
         voters = parse_node_ids(await read_json(request))
@@ -123,7 +141,7 @@ class KvApi:
         members = self._raft.get_peers()
         unknown = sorted(node_ids - members.keys())
         if members and unknown:
-            raise bad_request(f"nodes {unknown} are not members")
+            raise bad_request(f"nodes {unknown} are not members: add them with /add-learner first")
 
     async def snapshot(self, request: Request) -> Response:
         return JSONResponse({"index": await self._raft.make_snapshot(timeout=timeout_of(request))})

@@ -80,15 +80,26 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--verbose", action="store_true", help="log messages of level INFO")
 
 
-def add_node_options(parser: argparse.ArgumentParser, *, log_prefix: str) -> None:
-    """Add the options that determine the arguments of `Raft.open`."""
+def add_node_options(
+    parser: argparse.ArgumentParser, *, log_prefix: str, manual_start: bool = False
+) -> None:
+    """Add the options that determine the arguments of `Raft.open`.
+
+    With `manual_start`, the user can give `--id` instead of `--cluster`.
+    """
     parser.add_argument(
         "--raft-addr", required=True, metavar="HOST:PORT", help="address for the other nodes"
     )
-    parser.add_argument(
-        "--cluster", required=True, metavar="HOST:PORT,...", type=lambda text: text.split(","),
+    start = parser.add_mutually_exclusive_group(required=True)
+    start.add_argument(
+        "--cluster", metavar="HOST:PORT,...", type=lambda text: text.split(","),
         help="raft addresses of all nodes; the same on each node and at every start",
     )  # fmt: skip
+    if manual_start:
+        start.add_argument(
+            "--id", type=int, metavar="N",
+            help="start with this node id, and wait for /init or /add-learner; never reuse an id",
+        )  # fmt: skip
     parser.add_argument(
         "--log-dir", metavar="DIR",
         help=f"directory of the log and the snapshots (default: {log_prefix}HOST-PORT)",

@@ -8,6 +8,7 @@ import json
 import re
 import shlex
 import shutil
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import aiohttp
@@ -32,6 +33,9 @@ RESPONSES = {
     ],
 }  # fmt: skip
 
+#: A section of the README of kvstore. It has its own nodes.
+MANUAL_START = re.compile(r"(?ms)^## Start the nodes manually.*?(?=^## )")
+
 
 def readme(example: str) -> str:
     """Return the README of an example. Replace its ports with free ones."""
@@ -40,6 +44,23 @@ def readme(example: str) -> str:
     for port, free in zip(written, free_ports(len(written)), strict=True):
         text = re.sub(rf"(?<=127\.0\.0\.1[:-]){port}\b", str(free), text)
     return text
+
+
+@contextlib.asynccontextmanager
+async def three_nodes(text: str, example: str, folder: Path) -> AsyncIterator[None]:
+    """Run the three nodes that `text` starts."""
+    nodes = re.findall(rf"^    \.venv/bin/python (-m examples\.{example} .*)$", text, re.MULTILINE)
+    assert len(nodes) == 3
+    async with contextlib.AsyncExitStack() as stack:
+        running = [
+            await stack.enter_async_context(
+                program(*shlex.split(node), cwd=folder, PYTHONPATH=str(TOP))
+            )
+            for node in nodes
+        ]
+        for node in running:
+            await read_until(node, "serves HTTP")
+        yield
 
 
 async def run_curl(request: str) -> str:
@@ -69,19 +90,9 @@ async def test_the_commands_work(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    text = readme(example)
-    nodes = re.findall(rf"^    \.venv/bin/python (-m examples\.{example} .*)$", text, re.MULTILINE)
+    text = MANUAL_START.sub("", readme(example))
     requests = re.findall(r"^    curl (.*)$", text, re.MULTILINE)
-    assert (len(nodes), len(requests)) == (3, len(RESPONSES[example]))
-    async with contextlib.AsyncExitStack() as stack:
-        running = [
-            await stack.enter_async_context(
-                program(*shlex.split(node), cwd=tmp_path, PYTHONPATH=str(TOP))
-            )
-            for node in nodes
-        ]
-        for node in running:
-            await read_until(node, "serves HTTP")
+    async with three_nodes(text, example, tmp_path):
         for request, response in zip(requests, RESPONSES[example], strict=True):
             assert response in await run_curl(request)
     monkeypatch.chdir(tmp_path)
@@ -92,6 +103,24 @@ async def test_the_commands_work(
         async with program(*shlex.split(tool), cwd=tmp_path, PYTHONPATH=str(TOP)) as cli:
             output, _ = await cli.communicate()
         assert cli.returncode == 0, output.decode()
+
+
+@pytest.mark.real
+@pytest.mark.timeout(180)
+@pytest.mark.skipif(shutil.which("curl") is None, reason="the READMEs use curl")
+async def test_the_manual_start_of_kvstore_prints_what_the_readme_shows(tmp_path: Path) -> None:
+    (text,) = MANUAL_START.findall(readme("kvstore"))
+    steps = re.findall(r"^    curl (.*)\n    # (.*)$", text, re.MULTILINE)
+    assert len(steps) == text.count("    curl ")
+    async with three_nodes(text, "kvstore", tmp_path):
+        for request, response in steps:
+            assert await run_curl(f"{request}?timeout=30") == response
+    async with three_nodes(text, "kvstore", tmp_path):  # a restart keeps the cluster and its data
+        read, value = steps[-1]
+        assert await run_curl(f"{read}?timeout=30") == value
+        addresses = re.findall(r"--http-addr (\S+)", text)
+        nodes = json.loads(await run_curl(f"http://{addresses[2]}/list-nodes"))
+        assert [node["http_addr"] for node in nodes.values()] == addresses
 
 
 @pytest.mark.long
