@@ -52,7 +52,7 @@ class StateCondition:
     @property
     def may_read(self) -> bool:
         """True if a query may see the state as soon as no other call of the state machine runs."""
-        return not (self._holds_reads or self.damage)
+        return not (self.holds_reads or self.damage)
 
     @property
     def may_snapshot(self) -> bool:
@@ -104,27 +104,30 @@ class StateCondition:
         return "" if self._persistent is None else self._persistent.lack_of_space
 
     @property
-    def _holds_reads(self) -> bool:
+    def holds_reads(self) -> bool:
+        """True if the verdict forbids queries. They wait in `wait_for_verdict` then."""
         return self._verdict in (Verdict.UNCHECKED, Verdict.DIFFERS_FROM_MAJORITY)
 
     async def wait_for_verdict(self) -> None:
-        """Wait while the verdict forbids queries, but not after `close`."""
-        await self._reads_released.wait()
+        """Wait until the verdict allows queries. Raise NodeStopped if the node stops before."""
+        while self.holds_reads:
+            if self._is_closed:
+                raise NodeStopped("the node has stopped, and its state is wrong or was not checked")
+            await self._reads_released.wait()
 
     def check_intact(self) -> None:
         """Raise unless the state machine may be called. Call it while no change runs.
 
+        The verdict does not count here, because a comparison needs the digest of any state.
+
         Raises:
             QueryFailed: the state is damaged, and the node builds it again.
-            NodeStopped: a change was interrupted, or the node stops with a state that no query
-                may see.
+            NodeStopped: a change was interrupted.
         """
         if damage := self.damage:
             raise QueryFailed(f"this node builds its state again: {damage}")
-        if self._is_incomplete or (self._is_closed and self._holds_reads):
-            raise NodeStopped(
-                "the state machine was stopped in the middle of an entry, or is wrong"
-            )
+        if self._is_incomplete:
+            raise NodeStopped("the state machine was stopped in the middle of an entry")
 
     # -- transitions: comparisons -----------------------------------------------------------
 
@@ -168,7 +171,7 @@ class StateCondition:
             )
         self._verdict = new
         self._divergence = None
-        if self._holds_reads and not self._is_closed:
+        if self.holds_reads and not self._is_closed:
             self._reads_released.clear()
         else:
             self._reads_released.set()

@@ -64,6 +64,8 @@ _MAX_SHORT_ENTRIES: Final = 32
 _QUERY_SECONDS: Final = 0.002
 #: Seconds until a call is repeated after StorageFull. A call that takes long is repeated later.
 _SPACE_RETRY_SECONDS: Final = 0.2
+#: The reads that a comparison needs to reach a verdict. All other reads wait for that verdict.
+_DIGEST_OPERATIONS: Final = ("digest", "start_digest")
 
 
 class StateMachineRunner:
@@ -457,7 +459,6 @@ class StateMachineRunner:
 
     async def query(self, data: bytes) -> bytes:
         """Return the state machine's response to a query, or raise QueryFailed."""
-        await self.condition.wait_for_verdict()
         return await self._read("query", self.state_machine.query, data)
 
     async def query_some(
@@ -481,7 +482,6 @@ class StateMachineRunner:
                 if clock() > end:
                     break
 
-        await self.condition.wait_for_verdict()
         await self._read_on_thread("query", run)
 
     @property
@@ -517,7 +517,6 @@ class StateMachineRunner:
         """Return the encoded state machine, or raise QueryFailed."""
         machine = self.state_machine
         is_coroutine = has_default_encode(machine) and inspect.iscoroutinefunction(machine.snapshot)
-        await self.condition.wait_for_verdict()
         return await self._read("encode", machine.snapshot if is_coroutine else machine.encode)
 
     async def _read(self, operation: str, method: Callable[..., object], *args: bytes) -> bytes:
@@ -568,12 +567,21 @@ class StateMachineRunner:
         return await asyncio.shield(future)
 
     async def _begin_read(self, operation: str, query: bytes | None = None) -> None:
-        """Take the lock, which the caller must release."""
-        self.waiting_reads += 1
-        try:
-            await self._lock.acquire()
-        finally:
-            self.waiting_reads -= 1
+        """Take the lock for a state that `operation` may see. The caller must release the lock."""
+        needs_verdict = operation not in _DIGEST_OPERATIONS
+        while True:
+            if needs_verdict:
+                await self.condition.wait_for_verdict()
+            self.waiting_reads += 1
+            try:
+                await self._lock.acquire()
+            finally:
+                self.waiting_reads -= 1
+            if not (needs_verdict and self.condition.holds_reads):
+                break
+            # The verdict has changed while this read waited for the previous call. The repair
+            # needs the lock, so the read must not keep it.
+            self._lock.release()
         try:
             self.condition.check_intact()
         except BaseException:

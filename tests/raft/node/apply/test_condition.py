@@ -107,8 +107,6 @@ def test_a_difference_from_the_majority_keeps_its_error_until_the_repair() -> No
     [
         ("begin_apply", NodeStopped),
         ("begin_restore", NodeStopped),
-        ("begin_check close", NodeStopped),
-        ("begin_check close begin_apply end_apply", NodeStopped),
         ("damage", QueryFailed),
     ],
 )
@@ -117,19 +115,20 @@ def test_a_state_that_is_not_intact_cannot_be_called(steps: str, error: type[Exc
         after(steps, is_persistent=True).check_intact()
 
 
-@pytest.mark.parametrize("end", [StateCondition.pass_check, StateCondition.close])
-async def test_a_query_waits_for_the_verdict(end: Callable[[StateCondition], None]) -> None:
+async def test_a_query_waits_for_the_verdict() -> None:
     condition = after("begin_check")
     condition.check_intact()  # the check itself must be able to compute a digest
     waiting = asyncio.create_task(condition.wait_for_verdict())
     await asyncio.sleep(0)
     assert not waiting.done()
-    end(condition)
+    condition.pass_check()
     await waiting
 
 
-async def test_no_query_waits_for_a_verdict_after_the_stop() -> None:
-    condition = after("close differ_from_majority")
-    await condition.wait_for_verdict()
+@pytest.mark.parametrize(
+    "steps",
+    ["begin_check close", "begin_check close begin_apply end_apply", "close differ_from_majority"],
+)
+async def test_no_query_waits_for_a_verdict_after_the_stop(steps: str) -> None:
     with pytest.raises(NodeStopped):
-        condition.check_intact()
+        await after(steps).wait_for_verdict()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import BinaryIO
 from unittest.mock import Mock
 
@@ -13,7 +13,7 @@ import pytest
 
 from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.core.types import ConfState, SnapshotMetadata
-from raftify.errors import NodeStopped, StateMachineError
+from raftify.errors import NodeStopped, StateDiverged, StateMachineError
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import BinaryWriter, PersistentStateMachine, StreamingStateMachine
@@ -106,6 +106,44 @@ async def test_a_snapshot_of_a_state_that_was_repaired_meanwhile_is_discarded(fa
     await worker.close()
     await writer.close()
     assert result == (None if fault else metadata())
+
+
+class GatedWithQuery(Gated):
+    def query(self, data: bytes) -> bytes:
+        return self.encode()
+
+    def digest(self) -> bytes:
+        return self.encode()
+
+
+@pytest.mark.parametrize("kind", ["query", "query_some", "encode"])
+async def test_a_read_behind_a_running_call_does_not_see_a_state_that_proves_wrong(
+    kind: str,
+) -> None:
+    worker, machine = ThreadWorker("test"), GatedWithQuery()
+    runner = StateMachineRunner(machine, executors(worker))
+
+    async def apply_and_compare() -> None:
+        await runner.apply(1, [b"a"])
+        runner.condition.differ_from_majority(StateDiverged("a test"))
+
+    applying = asyncio.create_task(apply_and_compare())
+    await machine.started.wait()
+    reads: dict[str, Callable[[], Awaitable[object]]] = {
+        "query": lambda: runner.query(b""),
+        "query_some": lambda: runner.query_some([b""], []),
+        "encode": runner.encode,
+    }
+    reading = asyncio.ensure_future(reads[kind]())
+    await asyncio.sleep(0)
+    assert runner.waiting_reads == 1
+    machine.gate.set()
+    await applying
+    await runner.digest(1)  # it gets the lock after the read, and needs no verdict
+    runner.condition.close()
+    with pytest.raises(NodeStopped, match="wrong"):
+        await reading
+    await worker.close()
 
 
 class SlowQuery(Tally):
