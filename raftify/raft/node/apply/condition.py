@@ -106,7 +106,7 @@ class StateCondition:
     @property
     def holds_reads(self) -> bool:
         """True if the verdict forbids queries. They wait in `wait_for_verdict` then."""
-        return self._verdict in (Verdict.UNCHECKED, Verdict.DIFFERS_FROM_MAJORITY)
+        return self._verdict is not Verdict.TRUSTED
 
     async def wait_for_verdict(self) -> None:
         """Wait until the verdict allows queries. Raise NodeStopped if the node stops before."""

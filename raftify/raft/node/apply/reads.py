@@ -121,13 +121,13 @@ class ReadBatcher:
         self._waiting = 0
 
     async def read_index(self, timeout: float) -> int:
-        """See `Raft.read_index`. A damaged state is incomplete until it has been built again."""
+        """See `Raft.read_index`. It also waits for the repair of a wrong or damaged state."""
         runner, end = self._runner, asyncio.get_running_loop().time() + timeout
         index: int = await self.read(None, timeout)
-        if runner.condition.damage:
+        if not runner.condition.may_read:
             with naming_timeout(timeout):
                 await self._state.wait_until(
-                    lambda: not runner.condition.damage,
+                    lambda: runner.condition.may_read,
                     timeout=max(end - asyncio.get_running_loop().time(), 0),
                     what="the repair of this node's state",
                 )

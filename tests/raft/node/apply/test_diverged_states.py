@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from raftify.errors import StateDiverged
+from raftify.errors import DeadlineExceeded, StateDiverged
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.machines import Tally
-from tests.support.simulation import simulated, tally
+from tests.support.simulation import follower, simulated, tally
 
 LOG = logging.getLogger("tests.diverged")
 #: Seconds between two comparisons.
@@ -24,6 +25,9 @@ class Digested(Tally):
 
     async def apply(self, data: bytes) -> bytes:
         return await super().apply(data + self.mark.encode())
+
+    def query(self, data: bytes) -> bytes:
+        return self.encode()
 
     def digest(self) -> bytes:
         return self.encode()
@@ -114,6 +118,35 @@ async def test_without_a_majority_the_leaders_state_is_installed(cluster: Simula
     await write(cluster)
     await cluster.converge()
     assert all(tally(node).counts == tally(leader).counts for node in others)
+
+
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
+async def test_a_member_that_differs_from_the_leader_answers_no_read_until_its_repair(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, node, _ = await diverge(cluster, "", "!", "?")
+    with patch.object(leader.runtime._runner, "snapshot", AsyncMock(return_value=None)):
+        await cluster.until(lambda: node.runtime._runner.condition.is_wrong, timeout=INTERVAL + 10)
+        results = await asyncio.gather(
+            node.raft.query(b"", stale=True, timeout=1),
+            node.raft.query(b"", timeout=1),
+            node.raft.read_index(timeout=1),
+            return_exceptions=True,
+        )
+        assert [type(result) for result in results] == [DeadlineExceeded] * 3
+        waiting = asyncio.ensure_future(node.raft.query(b"", stale=True, timeout=60))
+    assert await waiting == tally(leader).encode()
+
+
+@simulated(machine=Digested)
+async def test_read_index_waits_while_the_state_differs_from_the_leaders(
+    cluster: SimulatedCluster,
+) -> None:
+    node = await follower(cluster)
+    await node.raft.read_index()
+    node.runtime._runner.condition.differ_from_leader()
+    with pytest.raises(DeadlineExceeded, match="repair"):
+        await node.raft.read_index(timeout=1)
 
 
 @simulated(machine=Digested, state_check_interval=INTERVAL, logger=LOG)
