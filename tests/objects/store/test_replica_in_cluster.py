@@ -379,6 +379,21 @@ async def test_a_member_with_another_digest_remembers_it_and_sends_no_backup(
     assert contents(node.machine.reader()) == members.expected
 
 
+@simulated(3, machine=lambda: Replica(None))
+async def test_a_rebuild_from_the_own_snapshot_does_not_end_a_difference(cluster: Cluster) -> None:
+    node = await follower(cluster)
+    await (await cluster.leader()).call(partial(write, changes=Changes({b"a": b"new"})))
+    await cluster.wait_applied()
+    node.machine.records.write(Changes({b"a": b"old"}))
+    await node.raft.make_snapshot()
+    condition = node.runtime._runner.condition
+    condition.differ_from_leader()
+    node.machine.damage = "a test"
+    await cluster.until(lambda: not node.machine.damage)
+    assert contents(node.machine.reader()) == {b"a": b"old"}
+    assert (condition.may_read, condition.may_snapshot) == (False, False)
+
+
 @simulated(3, machine=lambda: Replica(None), state_check_interval=5)
 async def test_a_single_digest_is_no_difference(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch

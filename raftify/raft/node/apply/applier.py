@@ -144,7 +144,7 @@ class Applier:
     async def restore_initial_snapshot(self, snapshot: Snapshot) -> None:
         """Restore the latest snapshot when the node starts, before `run`."""
         self._pending_snapshot_index = snapshot.metadata.index
-        await self._restore(snapshot)
+        await self._restore(snapshot, is_received=False)
 
     async def skip_initial_snapshot(self, snapshot: Snapshot) -> None:
         """Continue after the latest snapshot, whose entries the state machine has stored itself.
@@ -197,7 +197,7 @@ class Applier:
                     await (self._rebuild() if self._condition.damage else self._apply_batch())
                 elif snapshot.metadata.index >= self.applied:
                     # A requested snapshot also replaces the state at the same index.
-                    await self._restore(snapshot)
+                    await self._restore(snapshot, is_received=True)
 
     def _can_apply(self) -> bool:
         return self.is_behind or (bool(self._condition.damage) and not self.expects_snapshot)
@@ -295,7 +295,7 @@ class Applier:
                 return entries
         return None
 
-    async def _restore(self, snapshot: Snapshot) -> None:
+    async def _restore(self, snapshot: Snapshot, *, is_received: bool) -> None:
         index = snapshot.metadata.index
         if SnapshotDescriptor.decode(snapshot.data).file_id:
             try:
@@ -306,7 +306,8 @@ class Applier:
                 raise
             with file:
                 await self._runner.restore(index, file)
-            self._condition.end_rebuild()
+            if is_received:
+                self._condition.replace_by_leader_snapshot()
         self._finish_restore(snapshot)
 
     async def _open(self, snapshot: Snapshot) -> BinaryIO:

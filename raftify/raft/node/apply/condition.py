@@ -196,9 +196,17 @@ class StateCondition:
             self._was_repaired = True
 
     def end_restore(self) -> None:
-        """Record that the state was replaced. `damage` stays, because entries may be missing."""
+        """Record that `restore` has returned.
+
+        The verdict and `damage` stay, because this node's own snapshot can contain a difference,
+        and a rebuild must still apply the entries after that snapshot.
+        """
         self._is_incomplete = False
+
+    def replace_by_leader_snapshot(self) -> None:
+        """Record that a snapshot of the leader was restored. It ends each difference and damage."""
         self._change_verdict(Verdict.TRUSTED, *Verdict)
+        self.end_rebuild()
 
     def end_rebuild(self) -> None:
         """Record that the files of a persistent state machine are new and complete."""

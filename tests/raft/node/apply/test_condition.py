@@ -20,6 +20,7 @@ STEPS: dict[str, Callable[[StateCondition, Replica], None]] = {
 }
 ALL = "read snapshot save_snapshot checkpoint lead"
 RESTORE = "begin_restore end_restore"
+INSTALL = f"{RESTORE} replace_by_leader_snapshot"
 
 
 def after(steps: str, *, is_persistent: bool = False) -> StateCondition:
@@ -50,8 +51,10 @@ def allowed(condition: StateCondition) -> str:
         ("differ_from_leader trust_as_leader", ALL),
         ("differ_from_leader differ_from_majority", ""),
         ("differ_from_majority begin_restore", ""),
-        (f"differ_from_majority {RESTORE} end_rebuild", "read snapshot checkpoint lead"),
-        (f"differ_from_majority {RESTORE} end_rebuild begin_snapshot", ALL),
+        (f"differ_from_leader {RESTORE} end_rebuild", ""),
+        (f"differ_from_leader {INSTALL} begin_snapshot", ALL),
+        (f"differ_from_majority {INSTALL}", "read snapshot checkpoint lead"),
+        (f"differ_from_majority {INSTALL} begin_snapshot", ALL),
         (f"begin_snapshot {RESTORE}", ALL),
         ("begin_apply", "read snapshot save_snapshot lead"),
         ("begin_apply end_apply close", ALL),
@@ -98,7 +101,7 @@ def test_a_difference_from_the_majority_keeps_its_error_until_the_repair() -> No
     condition = after("differ_from_majority", is_persistent=True)
     assert condition.verdict is Verdict.DIFFERS_FROM_MAJORITY
     assert (condition.divergence, condition.damage) == (ERROR, "another digest")
-    repaired = after(f"differ_from_majority {RESTORE} end_rebuild", is_persistent=True)
+    repaired = after(f"differ_from_majority {INSTALL}", is_persistent=True)
     assert (repaired.verdict, repaired.divergence, repaired.damage) == (Verdict.TRUSTED, None, "")
 
 

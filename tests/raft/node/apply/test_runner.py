@@ -100,7 +100,7 @@ async def test_a_snapshot_of_a_state_that_was_repaired_meanwhile_is_discarded(fa
     elif fault == "wrong":
         runner.condition.differ_from_leader()
     await runner.restore(0, None)
-    runner.condition.end_rebuild()
+    runner.condition.replace_by_leader_snapshot()
     gate.set()
     result = await snapshot
     await worker.close()
