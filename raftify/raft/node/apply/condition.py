@@ -57,7 +57,7 @@ class StateCondition:
     @property
     def may_snapshot(self) -> bool:
         """True if a snapshot may begin as soon as no other call of the state machine runs."""
-        return not (self.is_wrong or self.damage)
+        return self._verdict is Verdict.TRUSTED and not self.damage
 
     @property
     def may_save_snapshot(self) -> bool:
@@ -67,12 +67,13 @@ class StateCondition:
     @property
     def may_checkpoint(self) -> bool:
         """True if the next start may continue with the files of a persistent state machine."""
-        return self._verdict is Verdict.TRUSTED and not (self._is_incomplete or self.damage)
+        return self.may_snapshot and not self._is_incomplete
 
     @property
     def may_lead(self) -> bool:
         """True if the state is correct and can change, so that this node could serve as leader."""
-        return not self.is_wrong and (self._persistent is None or self._persistent.is_usable)
+        is_usable = self._persistent is None or self._persistent.is_usable
+        return self._verdict is Verdict.TRUSTED and is_usable
 
     @property
     def verdict(self) -> Verdict:

@@ -43,7 +43,7 @@ def allowed(condition: StateCondition) -> str:
     ("steps", "expected"),
     [
         ("", ALL),
-        ("begin_check", "snapshot save_snapshot lead"),
+        ("begin_check", ""),
         ("begin_check begin_check pass_check", ALL),
         ("begin_check differ_from_majority", ""),
         ("differ_from_leader", ""),
