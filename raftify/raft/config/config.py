@@ -1,4 +1,16 @@
-"""`Config`: all settings of a node. They are checked when the object is created."""
+"""`Config`: all settings of a node. They are checked when the object is created.
+
+One ConfigError names all invalid settings, so that a user need not correct them one start at a
+time. Only the checks that compare settings with each other, and those of `raft_config`, wait until
+all other settings are valid.
+
+Two kinds of settings are changed when they are stored. A relative path becomes absolute, because
+the program may change its working directory later. A `secret` is parsed, and sets `tls` to a
+`SecretTls`, so that the transport handles a secret like certificates.
+
+docs/reference/configuration.md lists each setting with its unit and default. A test compares that
+page with the fields.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +56,9 @@ _ONLY_FOR_CORE: Final = {
         "leadership automatically"
     ),
 }
+#: The two ways to give the secret to `Config.load`. `secret_file` is not a field of `Config`.
 _SECRET_KEYS: Final = ("secret", "secret_file")
+#: The limit of each numeric setting: the largest signed number with 64 bits.
 _MAX: Final = (1 << 63) - 1
 _ERROR_PREFIX: Final = "invalid configuration: "
 
@@ -64,21 +78,23 @@ class Config:
 
     Attributes:
         raft_config: options of the Raft algorithm, such as `election_tick`, `pre_vote` and
-            `read_only_option`. Those that only `RawNode` can use are rejected.
+            `read_only_option`. Options that only a direct user of `RawNode` can use are rejected.
         cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
             each other. Set it if several clusters run in one network.
         initial_peers: all initial members, including this node, to create a cluster without
             joining. The value must be the same on all nodes, because it determines the first
             membership. It is used only if the log is empty.
-        learner: a node of `Raft.open` enters its cluster as a learner and stays one: it has all
-            data, but no vote. It creates no cluster. An operator can promote it.
-        secret: created by `raftify-cli secret`. It encrypts and authenticates all connections, and
-            each program that has it has all rights. With a list, all are accepted and the first is
-            used, so that the secret can be changed without downtime. If `secret`, `tls` and
-            `insecure` are not set, nodes and clients take it from RAFTIFY_SECRET, or from the file
-            RAFTIFY_SECRET_FILE. See docs/operations/security.md.
+        learner: if True, a node that starts with `Raft.open` joins its cluster as a learner and
+            stays one: it has all data, but no vote. The node never creates a cluster. An operator
+            can promote it.
+        secret: the value that encrypts and authenticates all connections. Create it with
+            `raftify-cli secret`. Each program that has the secret has all rights. With a list of
+            secrets, a program uses the first one and accepts all from other programs, so that the
+            secret can be changed without downtime. If `secret`, `tls` and `insecure` are not set,
+            nodes and clients take the secret from the variable RAFTIFY_SECRET, or from the file
+            that RAFTIFY_SECRET_FILE names. See docs/operations/security.md.
         tls: certificate files for all connections, instead of a secret. With a secret, the
-            constructor sets it to the certificates that it derives.
+            constructor sets `tls` to an object that stands for certificates from that secret.
         insecure: allow a node to use an address outside loopback without a secret or client
             certificates. Anyone who reaches the port then has all rights. RAFTIFY_INSECURE=1 also
             allows it.
@@ -92,16 +108,19 @@ class Config:
             requests.
         shutdown_timeout: maximum time that `quit` waits for each of these: running tasks, pending
             disk writes, the snapshot of the stop, and the threads.
-        disk_stall_timeout: a disk hangs if a write takes longer than this. A leader with such a
-            disk transfers its leadership also to a slow voter, and without a hold-down. Such a
-            follower stops responding to heartbeats, and elections do not wait for it.
+        disk_stall_timeout: a disk counts as hanging if a write takes longer than this. A leader
+            with a hanging disk transfers its leadership without the usual waiting time (hold-down),
+            even to a slow voter. A follower with a hanging disk stops responding to heartbeats, and
+            elections do not wait for it.
         log_dir: log directory that `LmdbStorage.create` uses if it gets no path. Each node needs
-            its own, because it contains the votes of the node.
+            a separate directory, because the log contains the votes of the node.
         lmdb_map_size: maximum size of the LMDB file. The file is sparse: it occupies only the
-            disk space that the log needs. It can exceed the size if its free pages are scattered.
-        storage_reserve_bytes: space on the disk and in the LMDB file that proposals cannot use:
-            they fail with QuotaExceeded. At most an eighth of the disk and a quarter of the file
-            are reserved. 0 turns the quota off: a full storage then stops the node.
+            disk space that the log needs. The file can exceed this limit if its free pages are too
+            scattered for a large entry.
+        storage_reserve_bytes: space on the disk and in the LMDB file that is kept for votes and for
+            raftify's own entries. Proposals that would need it fail with QuotaExceeded. At most an
+            eighth of the disk and a quarter of the file are reserved. 0 turns the quota off: a full
+            storage then stops the node.
         entry_cache_bytes: memory for recent log entries, so that they need not be read from disk. 0
             turns the cache off. It holds at most 16,384 entries, because more would delay writes
             during garbage collection.
@@ -109,9 +128,10 @@ class Config:
             entries can be written between two transactions.
         archive_compacted_logs: entries that are deleted from the log are first copied to the
             archive in `compacted_log_dir`.
-        compacted_log_dir: directory of the archive. Each node needs its own, because an archive
-            belongs to one log. `raftify-cli describe logs --archive` reads it. If it has the
-            archive of an earlier log of this machine, the new one is in a subdirectory.
+        compacted_log_dir: directory of the archive. Each node needs a separate one, because an
+            archive belongs to one log. `raftify-cli describe logs --archive` reads it. If the
+            directory has the archive of an earlier log of this machine, the new archive is in a
+            subdirectory.
         compacted_log_size_threshold: maximum size of the archive. Above it the oldest files are
             deleted. 0: no limit.
         snapshot_entries: take a snapshot after this number of applied entries. 0 disables this
@@ -124,13 +144,15 @@ class Config:
         snapshot_keep_entries: number of entries before a snapshot that stay in the log. A follower
             that is slightly behind then receives entries instead of the complete snapshot. The
             leader keeps more while a follower is catching up, up to `snapshot_keep_bytes`.
-        snapshot_keep_bytes: maximum size of these entries. Older ones are deleted, even if there
-            are fewer than `snapshot_keep_entries`.
+        snapshot_keep_bytes: maximum size of the entries before a snapshot that stay in the log.
+            Older ones are deleted, even if fewer than `snapshot_keep_entries` remain.
         state_check_interval: time between two comparisons of the members' states, if the state
-            machine implements `digest`. 0 disables them. Large records are compared more rarely.
-        accept_state_difference_until: the log index that a StateDiverged error names. The node then
-            continues although its state differs from one that the members agreed on up to this
-            index. Later differences stop it again. An index after the end of the log has no effect.
+            machine implements `digest`. 0 disables the comparisons. The data of a `State` class is
+            compared more rarely if it is large.
+        accept_state_difference_until: lets a node continue after a StateDiverged error, if the
+            difference is intended. Set it to the log index that the error names. Up to this index,
+            the state of the node may differ from the state that the members agreed on. A later
+            difference stops the node again. An index after the end of the log has no effect.
         snapshot_chunk_bytes: size of the chunks in which a snapshot is sent.
         snapshot_timeout: time limit for sending one snapshot. Increase it for large states and slow
             networks.
@@ -161,14 +183,16 @@ class Config:
             twice as many. Further calls fail with Overloaded. Calls of members are not limited, so
             that clients cannot stop the replication. The streams and waiting locks of the etcd API
             count separately, and can be 12 times as many.
-        max_client_bytes: maximum size of the requests and responses of clients that this node
-            holds; at least four times `max_grpc_message_bytes` applies. One caller gets half of it.
-            Its calls wait when it has a quarter. See docs/operations/memory.md.
-        spread_reads: a client sends its linearizable reads to a random member instead of the
-            leader. If that member is slow or fails, the leader answers.
-        max_response_bytes: maximum size of the response to a read of the etcd API; at least
-            `max_grpc_message_bytes` applies. Above that size, a node holds one response at a time,
-            in addition to `max_client_bytes`. gRPC cannot send 2 GiB.
+        max_client_bytes: maximum size of the requests and responses of clients that this node holds
+            in memory. A value below four times `max_grpc_message_bytes` is raised to that. One
+            caller can use half of the limit, and its calls wait while it uses a quarter. See
+            docs/operations/memory.md.
+        spread_reads: if True, a client sends its linearizable reads to a random member instead of
+            the leader. If that member is slow or fails, the leader answers.
+        max_response_bytes: maximum size of the response to a read of the etcd API. A value below
+            `max_grpc_message_bytes` is raised to that. A node holds only one response at a time
+            that exceeds `max_grpc_message_bytes`, in addition to `max_client_bytes`. gRPC cannot
+            send a response of 2 GiB or more.
 
     Raises:
         ConfigError: settings are invalid. The message names all of them.
@@ -239,7 +263,7 @@ class Config:
 
     @property
     def election_timeout(self) -> float:
-        """The seconds of `raft_config.election_tick` ticks."""
+        """The shortest election timeout in seconds: `raft_config.election_tick` ticks."""
         return self.raft_config.election_tick * self.tick_interval
 
     def validate(self) -> None:
@@ -300,11 +324,13 @@ class Config:
         variables = os.environ if environment is None else environment
         table = {} if path is None else load.read_toml(path)
         overrides = load.read_environment(variables)
+        # If the environment has a secret in either form, it replaces both forms in the file.
+        # Otherwise `secret` in one place and `secret_file` in the other would conflict.
         source = overrides if any(map(overrides.get, _SECRET_KEYS)) else table
         secret, file = map(source.get, _SECRET_KEYS)
         table = load.deep_merge(table, overrides)
         problems: list[str] = []
-        # The messages of `convert_table` show values.
+        # The secret does not go through `convert_table`, whose error messages show values.
         others = {name: value for name, value in table.items() if name not in _SECRET_KEYS}
         arguments = load.convert_table(cls, others, problems)
         try:
@@ -320,7 +346,7 @@ class Config:
         return config
 
     def _use_secret(self) -> list[str]:
-        """Derive `tls` from `secret`; return the problems."""
+        """Parse `secret`, and set `tls` to its `SecretTls`. Return descriptions of the problems."""
         if self.secret is None:
             return []
         try:
@@ -376,6 +402,7 @@ class Config:
         return problems
 
     def _path_problems(self) -> list[str]:
+        """Return the problems of the settings that are paths or booleans."""
         paths: dict[str, object] = {
             "log_dir": self.log_dir,
             "compacted_log_dir": self.compacted_log_dir,
@@ -407,8 +434,8 @@ class Config:
             replace(settings, id=1, applied=0).validate()
         except ConfigError as error:
             problems.append(f"raft_config: {error}")
-        # `max_size_per_msg` does not count protobuf's field tags and lengths: 2 bytes for an entry
-        # of at least 4 bytes.
+        # `max_size_per_msg` does not count the field tag and the length that protobuf adds to each
+        # entry. They take 2 bytes, and an entry has at least 4 bytes, so they add up to a half.
         minimum = settings.max_size_per_msg + settings.max_size_per_msg // 2 + MIB // 2
         if self.max_grpc_message_bytes < minimum:
             problems.append(

@@ -1,7 +1,12 @@
 """Settings from TOML files and environment variables, for `Config.load`.
 
-The values are converted to the types of the dataclass fields. All problems are collected, so that
-one run of the program shows all of them.
+Both sources become nested tables, which are merged and then converted to the types of the dataclass
+fields. For example, RAFTIFY_RAFT_CONFIG__ELECTION_TICK=20 becomes `{"raft_config":
+{"election_tick": "20"}}`. That value replaces the one from the file, and `convert_table` turns it
+into the number 20, because the field has the type `int`.
+
+An unknown setting is an error, so that a typing error is noticed. `convert_table` collects all
+problems, so that one run of the program shows all of them.
 """
 
 from __future__ import annotations
@@ -20,13 +25,14 @@ from raftify.errors import ConfigError
 from raftify.raft.peers import InitialRole, Peer, Peers
 
 _PREFIX: Final = "RAFTIFY_"
-#: Variables of `raftify-cli`. A node can have them in its environment.
+#: Variables of `raftify-cli`. They are not settings, but are no error in the environment of a node.
 ADDRESS_VARIABLE: Final = "RAFTIFY_ADDRESS"
 PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
 _NO_SETTINGS: Final = (ADDRESS_VARIABLE, PROFILE_VARIABLE)
 #: Separates a table from its setting in a variable name: RAFTIFY_RAFT_CONFIG__ELECTION_TICK.
 _TABLE_SEPARATOR: Final = "__"
-#: Variables that Kubernetes sets in every container for a service named like the prefix.
+#: Variables such as RAFTIFY_SERVICE_HOST, which Kubernetes sets in every container if a Kubernetes
+#: service is named "raftify". The pattern matches the part after the prefix.
 _KUBERNETES_SERVICE: Final = re.compile(
     r"SERVICE_HOST|SERVICE_PORT(_\w+)?|PORT|PORT_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?"
 )
@@ -134,8 +140,10 @@ def convert_table(kind: type, table: Mapping[str, Any], problems: list[str]) -> 
 def _convert(kind: Any, value: object, name: str, problems: list[str]) -> object:
     """Convert the value of the setting `name` to the type `kind`."""
     options = get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
+    # TOML and variables have no None, so an empty string stands for it.
     if type(None) in options and value == "":
         return None
+    # A union is converted to its first type, such as `str` for `str | Path`.
     kind = next(option for option in options if option is not type(None))
     if kind is Peers:
         return _convert_peers(value, name)

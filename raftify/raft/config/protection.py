@@ -1,8 +1,19 @@
 """Decides how a node or client is protected, and refuses an open port outside loopback.
 
-Provisional: a minor release can change this module.
+Without a secret or client certificates, any program that reaches the port of a node can read, write
+and administer the cluster. So a node must not open such a port by accident (decision 41).
 
-A class that starts a node or a client uses these functions for its `secret` and `insecure`.
+A class that starts a node or a client passes its `secret` and `insecure` through three steps:
+
+1. `with_arguments` puts the arguments of the call into the `Config`.
+2. `with_environment` adds RAFTIFY_SECRET or RAFTIFY_SECRET_FILE, but only if the program has set no
+   secret, no certificates and no `insecure`. If it takes no secret from the environment, it reads
+   RAFTIFY_INSECURE.
+3. For a node, `check_protected` checks the addresses. For example, a node without a secret or
+   certificates may use 127.0.0.1:7171. With 10.0.0.1:7171 it gets a ConfigError, or only a warning
+   if `insecure` is set.
+
+The first two functions never modify their argument, and no function asks a name server.
 """
 
 from __future__ import annotations
@@ -34,7 +45,9 @@ _ADVICE: Final = (
 def with_arguments(
     config: Config | None, secret: Secrets | None = None, *, insecure: bool = False
 ) -> Config:
-    """Return `config`, or a copy with these arguments of a call. It ignores the environment.
+    """Return `config`, or a copy with the arguments `secret` and `insecure` of a call.
+
+    None stands for the default settings. This function reads no environment variable.
 
     Raises:
         ConfigError: an argument is invalid, or `secret` is combined with `Config.tls`.
@@ -44,17 +57,18 @@ def with_arguments(
         raise ConfigError(f"config must be a Config, not {type(config).__name__}")
     if check_bool("insecure", insecure):
         config = replace(config, insecure=True)
-    # The program may have assigned `config.secret` after the constructor has derived `tls`.
+    # The program may have assigned `config.secret` after the constructor ran. `replace` runs the
+    # constructor again, which derives `tls` from the current secret.
     secret = config.secret if secret is None else secret
     return config if secret is None else replace(config, secret=secret)
 
 
 def with_environment(config: Config) -> Config:
-    """Return `config`, or a copy with the variables that apply to it.
+    """Return `config`, or a copy with the secret or `insecure` from the environment variables.
 
-    Settings of the program win: with `secret`, `tls` or `insecure`, the secret of the environment
-    is ignored. Only code that uses gRPC calls this function, so the variables do not affect a
-    simulation.
+    The settings of the program take precedence: with `secret`, `tls` or `insecure`, the secret of
+    the environment is not used. Only code that uses gRPC calls this function, so the variables do
+    not affect a simulation.
 
     Raises:
         ConfigError: a variable is invalid.
@@ -83,7 +97,9 @@ def security_of(config: Config, addresses: Iterable[str]) -> str:
 
 
 def check_protected(config: Config, addresses: Iterable[str]) -> str:
-    """Check that a node may use `addresses`. Return a warning if only `insecure` allows it.
+    """Check that a node may use `addresses`.
+
+    Returns the text of a warning if only `insecure` allows an address, and otherwise "".
 
     Raises:
         ConfigError: callers from other machines would need neither a secret nor a certificate.
@@ -104,7 +120,10 @@ def check_protected(config: Config, addresses: Iterable[str]) -> str:
 
 
 def is_loopback(host: str) -> bool:
-    """Return True for loopback addresses and `localhost`. Other names can change their address."""
+    """Return True for a loopback address and for `localhost`.
+
+    Other host names do not count, because the address of a name can change.
+    """
     try:
         address = ipaddress.ip_address(host.strip("[]"))
     except ValueError:

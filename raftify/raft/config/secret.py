@@ -1,4 +1,19 @@
-"""The secret of a cluster: its format, its sources, and the TLS settings that follow from it."""
+"""The secret of a cluster: its format, its sources, and the TLS settings that follow from it.
+
+One shared value protects a cluster without certificate files (decision 41). Each program derives
+the same certificate authority from it, and issues its own certificate. That code is in
+`transport/connection/authority.py`; here, `SecretTls` only carries the secrets to it.
+
+A secret is `raftify_secret_` and 56 characters of base32: 32 random bytes and a checksum of
+3 bytes. A password is not accepted, because an attacker could test guesses offline against a
+certificate. The checksum reveals a secret that was copied incompletely. A setting or a file can
+contain several secrets, so that a cluster can change its secret without downtime.
+
+Invariants:
+
+- No error message of this module contains a secret or a part of one.
+- A parsed secret is a `Secret`, whose `repr` hides it.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +33,9 @@ from raftify.raft.config.tls import CONFIDENTIAL, DOMAIN, ROLE_DOMAINS, SECRET_P
 #: One secret, or several while it is being changed.
 Secrets: TypeAlias = str | Sequence[str]
 
-#: The first DNS name in the certificate of each program that has the secret.
+#: The first DNS name in the certificate of each holder: a program that has the secret.
 HOLDER_NAME: Final = f"holder.secret.{DOMAIN}"
+#: The warning for an administrator who blocks a machine in a cluster with a secret.
 BLOCK_WARNING: Final = (
     "a blocked machine keeps all rights while it has the secret: only a new secret excludes it. "
     "See docs/operations/security.md"
@@ -27,7 +43,8 @@ BLOCK_WARNING: Final = (
 _RANDOM_BYTES: Final = 32
 _CHECKSUM_BYTES: Final = 3
 _BASE32: Final = re.compile(r"[a-z2-7]{56}")
-#: A longer file is not a list of secrets, and a device may have no end.
+#: Only this much of a secret file is read. No list of secrets is longer, and a wrong path can name
+#: a device without an end, such as /dev/zero.
 _MAX_FILE_BYTES: Final = 1 << 16
 
 
@@ -54,7 +71,8 @@ def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
     """Return the secrets in a list, or in a string that separates them by commas or white space.
 
     Raises:
-        ConfigError: one is invalid. The message names `source`, and contains no part of `given`.
+        ConfigError: there is no secret, or one is invalid. The message names `source`, and contains
+            no part of `given`.
     """
     texts = [given] if isinstance(given, str) else given
     if not isinstance(texts, list | tuple) or not all(isinstance(text, str) for text in texts):
@@ -70,6 +88,7 @@ def parse_secrets(given: object, source: str = "secret") -> tuple[Secret, ...]:
 
 
 def _problem(secret: Secret) -> str:
+    """Return what is wrong with `secret`, as the end of a sentence; "" if it is valid."""
     if not secret.startswith(SECRET_PREFIX):
         if os.path.isfile(secret):  # noqa: PTH113 - pathlib raises for a long name, and shows it
             return "is the path of a file: pass its content, or set RAFTIFY_SECRET_FILE to the path"
@@ -86,6 +105,7 @@ def _problem(secret: Secret) -> str:
 
 def read_secret_file(path: object, source: str) -> tuple[Secret, ...]:
     """Return the secrets in a file. Raises ConfigError if it is unreadable or invalid."""
+    # A user can pass the secret itself as the path. The errors below would show it.
     if not isinstance(path, str | Path) or not path or CONFIDENTIAL.search(str(path)):
         raise ConfigError(f"{source} must be the path of a file that contains the secret")
     try:
@@ -100,7 +120,14 @@ def read_secret_file(path: object, source: str) -> tuple[Secret, ...]:
 def choose_secrets(
     secret: object, file: object, names: tuple[str, str]
 ) -> tuple[Secret, ...] | None:
-    """Return the secrets of two settings with these `names`; None if both are missing or empty."""
+    """Return the secrets from the setting `secret`, or from the file that `file` names.
+
+    `names` are the names of the two settings, for error messages. Returns None if both settings are
+    missing or empty.
+
+    Raises:
+        ConfigError: both are set, the file cannot be read, or a secret is invalid.
+    """
     has_secret, has_file = secret not in (None, ""), file not in (None, "")
     if has_secret and has_file:
         raise ConfigError(f"{names[0]} and {names[1]} are both set: remove one of them")
@@ -113,10 +140,13 @@ def choose_secrets(
 class SecretTls(TlsConfig):
     """The value of `Config.tls` with a secret. The certificates exist only in memory.
 
-    They contain no machine names, because each holder could issue a certificate for any name.
+    The certificates contain no machine names, because each program with the secret could issue a
+    certificate for any name. There are no files and no settings of the user, so the checks of
+    `TlsConfig` find no problem.
 
     Attributes:
-        secrets: the program accepts certificates of all, and issues its own with the first.
+        secrets: the program issues its certificate with the first secret, and accepts certificates
+            from all of them.
         hosts: host names and IP addresses for the certificate of a node. Clients of etcd need them.
     """
 

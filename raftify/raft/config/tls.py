@@ -1,4 +1,20 @@
-"""`TlsConfig`: the certificates of a node or client, and the checks of these files."""
+"""`TlsConfig`: the certificates of a node or client, and the checks of these files.
+
+The cause of a failed TLS connection is hard to find. So this module checks the settings and the
+files in advance, and names the mistake. `problems` has the checks for each program, such as an
+expired certificate or a key that does not match it. `problems_for_node` has the additional ones for
+a node, and `role_warning` finds settings that work but give too many rights. The standard library
+verifies a certificate only in a TLS handshake, so the checks perform a handshake of the certificate
+with itself, in memory.
+
+The DNS names in a certificate decide its role and its machine name. For example,
+`TlsConfig(directory="certs/alpha")` sets `node_name` to "{name}.member.raftify". A certificate with
+the name "alpha.member.raftify" then belongs to the member "alpha". The transport uses these
+settings to authorize each call (`transport/connection/trust.py`).
+
+A user can pass the content of a key instead of its path. The constructor replaces such a value, so
+that `repr` and error messages do not show it.
+"""
 
 from __future__ import annotations
 
@@ -18,16 +34,20 @@ from raftify.raft.config.load import absolute_path
 
 _CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----"
 _KEY: Final = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----")
+#: The marks of an encrypted key in the two PEM formats.
 _ENCRYPTED: Final = ("BEGIN ENCRYPTED PRIVATE KEY", "Proc-Type: 4,ENCRYPTED")
+#: The placeholder for the machine name in `node_name`.
 _NAME: Final = "{name}"
+#: The settings that are files, and the name of each file in `TlsConfig.directory`.
 _FILES: Final = {"ca_cert": "ca.pem", "cert": "cert.pem", "key": "key.pem", "crl": "crl.pem"}
 _ROLE_SETTINGS: Final = ("admin_names", "client_names", "read_only_names")
 SECRET_PREFIX: Final = "raftify_secret_"  # noqa: S105 - only the prefix
-#: A secret, or the content of a PEM file, also in base64 or without its first line.
+#: Finds confidential data that was given instead of a path. The alternatives are: a secret, a PEM
+#: file, a PEM file in base64, a text with several lines, and the body of a PEM file in one line.
 CONFIDENTIAL: Final = re.compile(
     SECRET_PREFIX + r"\w{32}|-----BEGIN|LS0tLS1CRUdJT|\n.|\AM[HI][A-Za-z0-9+/=]{100}"
 )
-#: Replaces such a value, because `repr` and error messages show paths.
+#: Replaces a confidential value in a setting, because `repr` and error messages show paths.
 _HIDDEN: Final = "<not a path>"
 #: `raftify-cli certs` writes the name NAME.DOMAIN into a certificate, with the domain of its role.
 DOMAIN: Final = "raftify"
@@ -56,8 +76,9 @@ class TlsConfig:
     at that time.
 
     Attributes:
-        directory: created by `raftify-cli certs issue`. It provides the strictest value for each
-            setting that is not given.
+        directory: a directory that `raftify-cli certs issue` has created. Each setting that is not
+            given then refers to the file in it, or to the DNS names that this command uses. These
+            values separate all roles.
         ca_cert: certificates of the trusted CAs. The file can contain several, for example to
             replace a CA.
         cert, key: certificate of this program, followed by the intermediate certificates, and its
@@ -76,9 +97,9 @@ class TlsConfig:
         admin_names: DNS names of administrators. They can change the membership, transfer
             leadership, take snapshots and read the complete state. A name may start with `*.`. If
             this and `client_names` are empty, certificates without another role are administrators.
-        client_names: likewise for clients, which can propose and query. If it is not empty,
-            certificates without a role are rejected.
-        read_only_names: likewise for clients that can only query.
+        client_names: DNS names of clients, which can propose and query. A name may start with `*.`.
+            If this is not empty, certificates without a role are rejected.
+        read_only_names: DNS names of clients that can only query. A name may start with `*.`.
     """
 
     directory: str | Path | None = None
@@ -113,16 +134,21 @@ class TlsConfig:
                 object.__setattr__(self, name, getattr(self, name) or value)
 
     def dns_name_of(self, machine_name: str) -> str:
-        """Return the DNS name that the certificate of a node must contain; empty for its host.
+        """Return the DNS name that a caller must find in the certificate of a node.
 
-        `machine_name` is empty if the caller does not know it.
+        `machine_name` is the name of that node, or empty if the caller does not know it. If the
+        result is empty, the certificate must contain the host in the node's address instead.
         """
         if self.node_name and machine_name:
             return self.node_name.replace(_NAME, machine_name)
         return self.server_name_override
 
     def machines_in(self, dns_names: Iterable[str]) -> list[str]:
-        """Return the machine names in those of `dns_names` that match `node_name`."""
+        """Return the machine names in those of `dns_names` that match `node_name`.
+
+        For example, "alpha.member.raftify" gives "alpha". `server_name_override` names no machine,
+        because the certificates of all nodes contain it.
+        """
         before, has_name, after = self.node_name.lower().partition(_NAME)
         pattern = f"{re.escape(before)}({MACHINE_NAME.pattern}){re.escape(after)}"
         names = {name.lower() for name in dns_names} - {self.server_name_override.lower()}
@@ -147,9 +173,10 @@ class TlsConfig:
         return f"the settings do not separate roles: {problem}. See docs/operations/security.md"
 
     def _overlap(self) -> str:
-        """Return how the names of a role also match a role with more rights; else ""."""
+        """Describe a name that also matches a role with more rights; "" if there is none."""
         for setting in _ROLE_SETTINGS:
             for pattern in getattr(self, setting):
+                # Test one example of the names that the pattern matches.
                 name = pattern.lower().replace("*", "x")
                 if self.machines_in([name]):
                     return f"{pattern!r} in {setting} matches node_name, so it can join the cluster"
@@ -246,7 +273,8 @@ class TlsConfig:
         return problems
 
     def _file_problems(self) -> list[str]:
-        # The transport checks `crl`. A damaged list must not prevent the renewal of a certificate.
+        # `crl` is not checked here, but by the transport. These checks also run for a renewed
+        # certificate, and a damaged revocation list must not prevent its use.
         problems = []
         for name, path in (("ca_cert", self.ca_cert), ("cert", self.cert), ("key", self.key)):
             given: object = path
@@ -269,12 +297,8 @@ class TlsConfig:
         return problems
 
 
-# The standard library can verify a certificate only during a TLS handshake. The following functions
-# therefore perform a handshake of the certificate with itself, in memory.
-
-
 def _certificate_problems(ca_cert: _Path, cert: _Path | None, key: _Path | None) -> list[str]:
-    """Return damaged files, a key that does not match, expired and untrusted certificates."""
+    """Describe a damaged file, a key that does not match, an expired or untrusted certificate."""
     try:
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cafile=ca_cert)
     except (ssl.SSLError, OSError) as error:
@@ -313,6 +337,7 @@ def _dns_names(ca_cert: _Path, cert: _Path, key: _Path) -> tuple[str, ...]:
 
 
 def _verification_problem(ca_cert: _Path, cert: _Path, key: _Path, *, as_client: bool) -> str:
+    """Return why `_handshake` fails; "" if it succeeds."""
     try:
         _handshake(ca_cert, cert, key, as_client=as_client)
     except (ssl.SSLError, OSError) as error:
@@ -334,9 +359,11 @@ def _handshake(ca_cert: _Path, cert: _Path, key: _Path, *, as_client: bool) -> d
 def _cached_handshake(
     ca_cert: _Path, cert: _Path, key: _Path, _state: object, *, as_client: bool
 ) -> dict[str, Any]:
-    """Perform the handshake. It takes milliseconds, and the start of a node needs it ten times.
+    """Perform the handshake of `_handshake`.
 
-    `_state` has the contents of the files and the current second, because certificates expire.
+    The result is cached, because a handshake takes milliseconds, and the start of a node needs it
+    ten times. `_state` is only a part of the cache key. It has the hashes of the files, because
+    they can be replaced, and the current second, because certificates expire.
     """
     client = _own_context(cert, key, ssl.PROTOCOL_TLS_CLIENT)
     server = _own_context(cert, key, ssl.PROTOCOL_TLS_SERVER)
