@@ -90,7 +90,9 @@ from raftify.raft.wire.report import (
 )
 from raftify.version import VERSION as _VERSION
 
-#: The modules of the upper layers' names. They and their codec are imported on first use.
+#: The module of each public name of the upper layers and of `monitoring`. `__getattr__` imports it
+#: on first use, so a program that uses only layer 1 does not load these modules and their
+#: dependencies. Type checkers read the imports below instead.
 _LAZY = {
     name: module
     for module, names in {

@@ -79,6 +79,7 @@ def on_leader_change(
     task = self.on_leader_change(
         in_thread(start, worker), None if stop is None else in_thread(stop, worker)
     )
+    # End the thread of the two functions together with the task.
     task._task.add_done_callback(lambda _: worker.end_thread())
     return task
 
@@ -91,6 +92,8 @@ def lifespan(self, app: object, /) -> NoReturn:  # noqa: ARG001 - as in `raftify
     )
 
 
+# `blocking_class` creates each class at import (`wrappers.py`). Its keyword arguments replace the
+# members that need other code than a wait for the event loop. Type checkers read `__init__.pyi`.
 # After a change here or in one of these classes, run `python -m scripts.generate.blocking_stub`.
 Client = blocking_class(objects_client.Client)
 LeaderTask = blocking_class(leader_tasks.LeaderTask)

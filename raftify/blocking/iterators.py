@@ -12,7 +12,11 @@ from raftify.errors import RaftifyError
 
 
 class BlockingIterator(Generator[T, None, None]):
-    """A generator that another thread can close. The event loop closes it when it is freed."""
+    """The blocking form of an asynchronous iterator. Each `next` waits for the event loop.
+
+    Unlike a plain generator, it can be closed by one thread while another thread waits in it. If it
+    is freed without `close`, the event loop closes the asynchronous generator behind it.
+    """
 
     def __init__(self, values: ClosableIterator[T]) -> None:
         self._values = values
@@ -24,8 +28,10 @@ class BlockingIterator(Generator[T, None, None]):
         except StopAsyncIteration:
             raise StopIteration from None
         except BaseException as error:
+            # After an interruption such as Ctrl-C, the event loop may have taken a value that the
+            # caller never receives. End the iteration, so that it cannot continue with a gap.
             if not isinstance(error, RaftifyError):
-                self.close()  # an interruption can drop a value, and would leave a gap
+                self.close()
             raise
         return value
 

@@ -1,4 +1,28 @@
-"""The event loop thread of the blocking API, and the calls between it and other threads."""
+"""The event loop thread of the blocking API, and the calls between it and other threads.
+
+Nodes and clients need an event loop that keeps running between the calls of a program. So the first
+blocking call starts one loop for the whole process in a daemon thread. A forked child starts a new
+one. There are three kinds of calls between the threads:
+
+- `run` executes a coroutine as a task on the loop, and the calling thread waits for its result. For
+  example, the main thread waits in `node.call(...)`, and the user presses Ctrl-C. The thread
+  cancels the task, waits until the task has ended, and then raises KeyboardInterrupt.
+- `OpenBlock` turns a `with` block into an `async with` block. One task enters the context manager,
+  waits while the thread runs the body, and then exits the context manager.
+- `in_thread` is the other direction: a task calls a function of the user in a worker thread. A
+  thread cannot be cancelled, so cancelling the task makes the function's current or next blocking
+  call raise CancelledError.
+
+At the exit of the interpreter, `_ExitHandler` ends the open blocks, the newest first, so that nodes
+stop cleanly. The loop keeps running until the last exit handler of the program has ended.
+
+Invariants:
+
+- A call that could wait for itself raises ConfigError instead. This is any call in the thread of
+  the loop, in the thread of the state machine, or inside a command or a read.
+- Ctrl-C in a waiting thread leaves no lock acquired that the loop needs.
+- A call of `run` returns or raises only after its task has ended, unless it is interrupted twice.
+"""
 
 from __future__ import annotations
 
@@ -25,11 +49,13 @@ from raftify.raft.client import RaftServiceClient
 from raftify.raft.transport.connection.channel import check_process
 
 _LOOP_THREAD: Final = "raftify-event-loop"
-#: Seconds after which a waiting thread notices a cancellation, or a signal that did not wake it.
+#: Seconds after which a waiting thread wakes up without a result. It then notices that its callback
+#: was cancelled, or handles a signal that did not interrupt the wait.
 _POLL_INTERVAL: Final = 0.1
 #: Seconds between the warnings about a cancelled callback that continues.
 _WARNING_INTERVAL: Final = 10.0
-#: Seconds that the exit waits for the event loop. A function of the user can block the loop.
+#: Seconds that `suspend_loop` waits for the loop. Without a limit, a function of the user that
+#: blocks the loop would prevent the exit.
 _SUSPEND_TIMEOUT: Final = 1.0
 
 
@@ -40,15 +66,26 @@ class _Process:
         self.reset()
 
     def reset(self) -> None:
-        # Reentrant, because a signal handler can make a call.
+        """Forget the loop and the blocks, for a forked child, which has no loop thread."""
+        #: Held while the loop is started. It is reentrant, because a signal handler can make a
+        #: blocking call in the thread that holds it.
         self._lock = threading.RLock()
         self._loop: asyncio.AbstractEventLoop | None = None
+        #: The id of the thread that has called `suspend_loop`. Its later calls would wait forever.
         self._exiting_thread: int | None = None
+        #: The blocks that were entered and have not ended, the oldest first.
         self.blocks: list[OpenBlock] = []
 
     def loop(self) -> asyncio.AbstractEventLoop:
-        """Return the event loop. Raise an error if the calling thread would wait forever for it."""
-        # A command can also run in a child process, or in the thread of a test.
+        """Return the event loop, which is started at the first call.
+
+        Raises:
+            ConfigError: the calling thread must not wait for the loop, or the process cannot use
+                gRPC after a fork.
+            NodeStopped: the interpreter is exiting, so the loop no longer runs.
+        """
+        # The name of the thread does not reveal each command: a command can also run in a child
+        # process, or in the thread of a test. `CURRENT.scope` is set there, too.
         if CURRENT.scope or threading.current_thread().name in (_LOOP_THREAD, MACHINE_THREAD):
             raise ConfigError(
                 "a command, a read, a state machine or a function on raftify's event loop made a "
@@ -65,16 +102,20 @@ class _Process:
             return self._loop
 
     def end_blocks(self) -> None:
+        """End all open blocks, the newest first, as if SystemExit was raised in them."""
         for block in self.blocks[::-1]:
-            with suppress(Exception):  # a node has logged its failure
+            # A failed node raises its error here. It has logged that error already.
+            with suppress(Exception):
                 block.exit(SystemExit, SystemExit(), None)
         if self._loop is not None:
-            run(finish_releases)  # of connections without a block
+            # A `Cluster` that was used without `with` has no block that waits for the releases of
+            # its leases.
+            run(finish_releases)
 
     def suspend_loop(self) -> None:
-        """Block the thread of the event loop forever.
+        """Block the thread of the event loop forever, if it is a loop of uvloop.
 
-        Otherwise a timer or socket of uvloop crashes the process after the end of the interpreter.
+        Otherwise a timer or a socket of uvloop crashes the process after the interpreter has ended.
         """
         if self._loop is None or isinstance(self._loop, RealTimeLoop):
             return
@@ -89,13 +130,17 @@ class _Process:
 
 
 class _ExitHandler:
-    """Ends the open blocks. Later handlers can make calls, so the event loop runs after that."""
+    """The `atexit` handler: it ends the open blocks, and later suspends the event loop.
+
+    The exit handlers that run after this one can still make blocking calls. So the loop is
+    suspended only in `__del__`: `atexit` frees its handlers after it has called the last one.
+    """
 
     def __call__(self) -> None:
         _PROCESS.end_blocks()
 
     def __del__(self) -> None:
-        _PROCESS.suspend_loop()  # `atexit` frees its handlers after it has called the last one
+        _PROCESS.suspend_loop()
 
 
 def _start() -> asyncio.AbstractEventLoop:
@@ -105,10 +150,14 @@ def _start() -> asyncio.AbstractEventLoop:
 
 
 def _start_beside_gevent() -> asyncio.AbstractEventLoop:
-    """Start the event loop in a native thread. In a greenlet, all others would see it as running.
+    """Start the event loop in a native thread, in a process that gevent has patched.
 
-    Threads that the loop starts, for example to resolve a name, are greenlets of its thread. They
-    run while the loop waits in gevent's selector, which uvloop does not use.
+    A `threading.Thread` would be a greenlet. asyncio would then report a running loop to all other
+    greenlets, because they share its native thread.
+
+    The loop is that of asyncio, not uvloop. Threads that the loop starts, for example to resolve a
+    name, are greenlets of its native thread. They run only while the loop waits in gevent's
+    selector, which uvloop does not use.
     """
     created: Any = sys.modules["gevent.monkey"].get_original("queue", "SimpleQueue")()
 
@@ -131,18 +180,23 @@ def _start_beside_gevent() -> asyncio.AbstractEventLoop:
 
 def _serve(loop: asyncio.AbstractEventLoop) -> None:
     while True:
-        # asyncio lets these two end the loop if a function of the user raises them.
+        # `run_forever` ends if a function of the user raises one of these exceptions on the loop.
+        # Other threads still need the loop, so it is run again.
         with suppress(SystemExit, KeyboardInterrupt):
             return loop.run_forever()
 
 
 class _Callback(threading.local):
-    #: Set on the event loop to cancel the callback that runs in this thread.
+    """The cancellation of the user's function that `in_thread` runs in the current thread."""
+
+    #: The event loop sets this event to cancel the function. None in all other threads.
     cancelled: threading.Event | None = None
 
     def check(self) -> None:
+        """Raise CancelledError if the function in this thread was cancelled."""
         if self.cancelled is not None and self.cancelled.is_set():
-            self.cancelled.clear()  # as in a task, `finally` can make further calls
+            # Raise only once, as in a task, so that a `finally` block can make further calls.
+            self.cancelled.clear()
             raise asyncio.CancelledError
 
 
@@ -156,13 +210,18 @@ if hasattr(os, "register_at_fork"):
 class _Job:
     """A task on the event loop for which another thread waits.
 
-    Ctrl-C can leave the lock of a `concurrent.futures.Future` acquired, which would block the event
-    loop. `SimpleQueue` has no such lock.
+    It does not use `concurrent.futures.Future`: Ctrl-C can leave the lock of such a future
+    acquired, and the event loop would then block when it sets the result. `SimpleQueue` has no such
+    lock.
+
+    `_start`, `_record`, `_cancel` and `_finish` run on the event loop, and the other methods in the
+    waiting thread.
     """
 
     def __init__(self) -> None:
         _CALLBACK.check()
         self._loop = _PROCESS.loop()
+        #: The event loop adds an item to wake the waiting thread.
         self._wakeups: SimpleQueue[None] | GreenletWakeups
         self._wakeups = GreenletWakeups() if uses_gevent() else SimpleQueue()
         self._task: asyncio.Task[None] | None = None
@@ -171,13 +230,19 @@ class _Job:
         self._error: BaseException | None = None
 
     def run(self, work: Callable[[], Awaitable[object]], until: Sized = ()) -> Any:
-        """Start `work`; wait for its end, or for an item in `until`. An interruption cancels it."""
+        """Run `work()` as a task, wait for its end, and return its result.
+
+        The wait also ends as soon as the list `until` has an item; the task then continues. An
+        exception in the waiting thread, such as KeyboardInterrupt, cancels the task.
+        """
         try:
             self._loop.call_soon_threadsafe(self._start, work)
             self._wait(until)
         except BaseException:
             self._loop.call_soon_threadsafe(self._cancel)
-            self._wait()  # a node releases its port and its directory first
+            # Wait for the cleanup of the task. For example, a node must release its port and its
+            # directory before the program can start it again.
+            self._wait()
             raise
         return self._result()
 
@@ -203,13 +268,15 @@ class _Job:
             self._error = error
 
     def _cancel(self) -> None:
+        # There is no task if it has ended, or if the interruption came before its start.
         if self._task is None:
             self._finish()
         else:
             self._task.cancel()
 
     def _finish(self, _task: object = None) -> None:
-        # Free the task in this thread: Python ignores Ctrl-C in the callback of a weak reference.
+        # Free the task here, not in the waiting thread. Freeing it runs the callback of a weak
+        # reference, and Python ignores a Ctrl-C that arrives during such a callback.
         self._task, self._is_done = None, True
         self._wakeups.put(None)
 
@@ -220,41 +287,60 @@ def run(work: Callable[[], Awaitable[object]]) -> Any:
 
 
 def close_when_freed(client: RaftServiceClient) -> None:
-    """Close the connections when `client` is freed. Tasks on the event loop would keep them."""
+    """Close the connections of `client` when the object is freed.
+
+    A blocking client can be used without `with` and without `close`. The tasks of its connections
+    would keep them open forever, because the event loop never ends.
+    """
     endpoints = client._endpoints
 
     def close() -> None:
-        if (loop := _PROCESS._loop) and loop is endpoints._loop:  # it was used in this process
+        # Only connections on this process's loop are closed. The client may be unused, or may have
+        # been inherited through a fork.
+        if (loop := _PROCESS._loop) and loop is endpoints._loop:
             asyncio.run_coroutine_threadsafe(endpoints.close(), loop)
 
     weakref.finalize(client, close).atexit = False
 
 
 class OpenBlock(_Job):
-    """An `async with` block in one task, because a failed node cancels the task that entered it."""
+    """An `async with` block on the event loop, whose body runs in another thread.
+
+    One task runs both `__aenter__` and `__aexit__`, because a failed node cancels the task that
+    entered its block. That task then exits the context manager at once. The thread receives the
+    error of the node when it calls `exit`.
+    """
 
     def __init__(self, manager: AbstractAsyncContextManager[object]) -> None:
         super().__init__()
         self._manager = manager
         self._pid = os.getpid()
+        #: Receives the result of `__aenter__`, which ends the wait in `enter`.
         self._entered: list[object] = []
+        #: Receives the arguments for `__aexit__` from `exit`.
         self._exits: asyncio.Queue[tuple[Any, ...]] = asyncio.Queue()
 
     def enter(self) -> object:
-        """Return the value for `as`."""
+        """Enter the context manager, and return the value for `as`."""
         self.run(self._hold, until=self._entered)
         return self._entered[0]
 
     def exit(self, *error: object) -> Any:
-        """End the block. After an interruption, the task continues to end it."""
+        """Call `__aexit__` with the arguments `error`, and return its result.
+
+        If Ctrl-C interrupts the wait, the task still completes `__aexit__`.
+        """
+        # No thread runs the block's loop in a forked child, or at the end of the interpreter.
         if self._pid != os.getpid() or sys.is_finalizing():
             return None
         self._loop.call_soon_threadsafe(self._exits.put_nowait, error)
-        _PROCESS.loop()  # checks that this thread may wait
+        # Raises an error if this thread must not wait. The block ends in that case, too.
+        _PROCESS.loop()
         self._wait()
         return self._result()
 
     async def _hold(self) -> bool | None:
+        """Enter the context manager, wait for `exit` or a cancellation, and exit the manager."""
         self._entered.append(await self._manager.__aenter__())
         blocks = _PROCESS.blocks
         blocks.append(self)
@@ -281,7 +367,8 @@ def in_thread(function: Any, worker: ThreadWorker) -> Callable[..., Awaitable[ob
         _CALLBACK.cancelled = cancelled
         try:
             return function(*args)
-        except (StopIteration, SystemExit) as error:  # a task cannot receive them
+        except (StopIteration, SystemExit) as error:
+            # A future refuses StopIteration, and SystemExit in a task would stop the event loop.
             raise RuntimeError(f"the callback raised {error!r}") from error
 
     async def wait(*args: object) -> object:
@@ -295,6 +382,7 @@ def in_thread(function: Any, worker: ThreadWorker) -> Callable[..., Awaitable[ob
                 logging.getLogger("raftify").warning(
                     "cancelled callback %r still runs: it must return or call raftify", function
                 )
+            # If the function has failed, raise its exception instead of the cancellation.
             result.result()
             raise
         return result.result()

@@ -1,4 +1,15 @@
-"""The methods of the coordination primitives that depend on the calling thread."""
+"""The members of the coordination primitives whose blocking form is written by hand.
+
+A generated method runs completely on the event loop (`wrappers.py`). That is wrong for these:
+
+- `Election.run` and `Map.update` call a function of the user. That function can block or make
+  blocking calls, so it runs in the calling thread.
+- `Lease.lost` is an `asyncio.Event`, for which a thread cannot wait. It becomes a
+  `threading.Event`.
+- Properties that never change, such as `Lease.token`, need not wait for the event loop.
+
+In each function, `self` is the blocking object, and `self.__wrapped__` is the asyncio object.
+"""
 
 from __future__ import annotations
 
@@ -53,7 +64,9 @@ def run(self: Any, work: Callable[[Lease], R], /, *, name: str = "") -> R:
             except RaftifyError as error:
                 if is_valid(lease) or not is_temporary(error):
                     raise
-                continue  # the asyncio form would have cancelled the failed call
+                # A call of `work` has failed after the loss of the lease. The asyncio form would
+                # have cancelled `work` instead, and campaigned again.
+                continue
             if is_valid(lease):
                 return result
 
@@ -62,6 +75,8 @@ def update(
     self: Any, key: str, change: Callable[[V | None], V], /, *, wait: float | None = 60.0
 ) -> V:
     check_plain_function(change)
+    # `replace` writes the new value unless another writer has changed the key. In that case it
+    # waits for a short time, and returns False.
     replace = loop_thread.run(partial(self.__wrapped__._begin_update, key, wait))
     while True:
         old = self.item(key)

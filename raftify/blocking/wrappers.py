@@ -1,4 +1,21 @@
-"""Creates the blocking form of a class or a function of the asyncio API."""
+"""Creates the blocking form of a class or a function of the asyncio API.
+
+A second API that is written by hand would soon differ from the first. So `blocking_class` generates
+a class with the same public methods and properties. Each of its objects holds the asyncio object in
+`__wrapped__`.
+
+For example, a thread calls `cluster.map("jobs").get("a")`. `map` only creates an object, so it runs
+in that thread. `convert` wraps the resulting `Map` in its blocking form. `get` is a coroutine, so
+the thread waits while the event loop runs it (`loop_thread.py`). Plain methods and properties
+normally run on the loop, too, because the asyncio objects are not thread-safe.
+
+`convert` also gives other results their blocking form. An asynchronous context manager becomes one
+for `with`, an asynchronous iterator a generator, and an `asyncio.Future` a
+`concurrent.futures.Future`. Arguments are passed on unchanged.
+
+`describe` copies each signature and docstring, and replaces the types and phrases of asyncio in
+them. `help` shows the result, and `scripts/generate/blocking_stub.py` writes it to `__init__.pyi`.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +43,8 @@ from raftify.raft.state_machine import AbstractStateMachine
 
 #: The blocking form of each asyncio class.
 FORMS: Final[dict[type, type[Wrapper]]] = {}
-#: Methods that only create an object. They start no thread, so a program can fork after them.
+#: Methods that only create an object, and therefore run in the calling thread. They do not start
+#: the thread of the event loop, so a program can call them at import and fork afterwards.
 _WITHOUT_LOOP: Final = {
     "session",
     "with_options",
@@ -37,7 +55,8 @@ _WITHOUT_LOOP: Final = {
     "take",
     "dead_letters",
 }
-#: Replacements in return types. They describe the results of `convert`.
+#: Regular expressions and their replacements for return types, so that the types describe the
+#: results of `convert`.
 _TYPES: Final = {
     r"^AsyncGenerator\[(.*), None\]": r"Generator[\1]",
     r"^AsyncIterator": "Generator",
@@ -45,7 +64,8 @@ _TYPES: Final = {
     r"^AbstractAsync": "Abstract",
     r"^asyncio\.Future": "Future",
 }
-#: Replacements in docstrings. A space also matches a line break.
+#: The same for docstrings. A space in a pattern also matches a line break. If you reword one of
+#: these sentences in the asyncio API, change its pattern here.
 _PHRASES: Final = {
     r"await(?= `)": "call",
     r"\b(await|async) ": "",
@@ -62,17 +82,19 @@ _PHRASES: Final = {
 
 
 class Wrapper:
-    """Holds an object of the asyncio API."""
+    """The base of all blocking forms. It holds an object of the asyncio API."""
 
     __wrapped__: Any
+    #: The open `with` blocks of a `ContextWrapper`, the innermost last.
     _blocks: list[OpenBlock]
 
     def __class_getitem__(cls, arguments: Any) -> GenericAlias:
+        """Allow annotations such as `blocking.Node[Bank]`."""
         return GenericAlias(cls, arguments)
 
 
 class ContextWrapper(Wrapper):
-    """Holds an asynchronous context manager."""
+    """The blocking form of an asynchronous context manager. Each block is an `OpenBlock`."""
 
     def __enter__(self) -> Any:
         block = OpenBlock(self.__wrapped__)
@@ -85,10 +107,14 @@ class ContextWrapper(Wrapper):
 
 
 class LeaseWrapper(ContextWrapper):
-    """Holds a lock or the result of `take`. A signal can interrupt each line; see `LeaseManager`.
+    """The blocking form of a `LeaseManager`: a lock, or the result of `Queue.take`.
 
-    Unlike an `OpenBlock`, its block does not end at the exit of the interpreter, because a daemon
-    thread or another exit handler can still rely on the lease.
+    A signal handler can raise an exception at each line of `__enter__` and `__exit__`. The lease
+    must then be released or expire, and must not be renewed forever.
+    `coordination/primitives/blocks.py` explains how a block owns its lease.
+
+    Unlike an `OpenBlock`, such a block does not end at the exit of the interpreter, because a
+    daemon thread or another exit handler can still rely on the lease.
     """
 
     def __enter__(self) -> Any:
@@ -97,6 +123,8 @@ class LeaseWrapper(ContextWrapper):
         try:
             return convert(run(functools.partial(manager._enter, block)))
         except BaseException:
+            # The exception can come after the lease was acquired. The body will not run, and
+            # `__exit__` will not be called, so release the lease here.
             if block.lease:
                 block.lease._loop.call_soon_threadsafe(manager._release, block, "unused")
             raise
@@ -106,15 +134,19 @@ class LeaseWrapper(ContextWrapper):
         try:
             manager, has_failed = self.__wrapped__, error[1] is not None
             if (block := manager._ending(_block)) and not sys.is_finalizing():
-                # An interruption of the wait must not cancel the release.
+                # The release is not a part of the task of `run`, so that an interruption of the
+                # wait does not cancel it.
                 outcome = outcome_of(error[1])
                 block.lease._loop.call_soon_threadsafe(manager._release, block, outcome)
                 run(functools.partial(manager._check_release, block.lease, has_failed=has_failed))
         finally:
-            _block.owner = None  # the traceback of an exit stack keeps this function alive
+            # The lease is renewed while its block has an owner, which is this `__exit__` function.
+            # The traceback of an `ExitStack` can keep the function alive, so remove the owner.
+            _block.owner = None
 
 
 def _base_of(kind: type) -> type[Wrapper]:
+    """Return the base class for the blocking form of the class `kind`."""
     if issubclass(kind, LeaseManager):
         return LeaseWrapper
     return ContextWrapper if issubclass(kind, AbstractAsyncContextManager) else Wrapper
@@ -123,7 +155,8 @@ def _base_of(kind: type) -> type[Wrapper]:
 def blocking_class(kind: Any, **own_methods: object) -> type[Wrapper]:
     """Return a class with the public methods and properties of `kind`, in their blocking form.
 
-    From now on, blocking calls return this form instead of an object of `kind`.
+    `own_methods` replace the generated members with the same names. The class is added to `FORMS`,
+    so blocking calls from now on return this form instead of an object of `kind`.
     """
 
     def initialize(self: Wrapper, /, *args: object, **kwargs: object) -> None:
@@ -177,12 +210,16 @@ def blocking_function(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def convert(value: object) -> Any:
     """Return the blocking form of a result."""
+    # A state machine of the user is never wrapped, even if it is an asynchronous context manager or
+    # iterator.
     if isinstance(value, AbstractStateMachine):
-        return value  # the user's class can have any methods
+        return value
     if isinstance(value, RaftServiceClient):
         close_when_freed(value)
     if isinstance(value, Cluster) and isinstance(remote := value._backend, RemoteBackend):
-        value._connection.open_without_block(remote.parts)  # the event loop never ends
+        # The result of `connect` works without `with`. Its tasks need no block that ends them
+        # before their event loop, because this loop never ends.
+        value._connection.open_without_block(remote.parts)
         close_when_freed(remote.client)
     if type(value) in FORMS or isinstance(value, AbstractAsyncContextManager):
         wrapper = object.__new__(FORMS.get(type(value)) or _base_of(type(value)))
