@@ -8,11 +8,11 @@ must neither wait for the write nor see a part of it. So readers use a `_View`: 
 log and a cache of its last entries. Each change has three steps. A function of `log_state.py`
 checks it, the storage writes and syncs it, and then a new view replaces the old one.
 
-A write takes one of two paths. With LMDB, a plain append goes to the tail file (`tail.py`), which
-needs one flush instead of two. Each other change is one transaction (`_commit`), which also moves
-the entries of the tail file into the database. The start and `close` move them, too. A compaction
-hides its entries at once, but deletes only some of their blocks. Later writes delete the remaining
-blocks in small steps, so that no append waits long.
+A write takes one of two paths. With LMDB, a plain append goes to the tail file (`tail.py`) if it
+fits there, and needs one flush instead of two. Each other change is one transaction (`_commit`),
+which also moves the entries of the tail file into the database. The start and `close` move them,
+too. A compaction hides its entries at once, but deletes only some of their blocks unless space is
+short. Later transactions delete the remaining blocks in small steps, so that no append waits long.
 
 Entries that are older than the cache are read from the database, which can be newer than the
 reader's view. For example, a reader has a view with the entries 1 to 9, and a write then replaces
@@ -26,8 +26,8 @@ Invariants:
 - A view shows only synced data. Only the holder of `_write_lock` replaces the view.
 - One read returns entries of one generation, never a mix of replaced and new entries.
 - The entries that only the tail file has are also in the cache, so reads never use that file.
-- After a failed or interrupted write, `close` writes nothing. The next start reads what the disk
-  really has.
+- If the last write has failed or was interrupted, `close` writes nothing, because the disk can be
+  ahead of the view.
 """
 
 from __future__ import annotations
