@@ -19,6 +19,7 @@ from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.config.protection import with_arguments
+from raftify.raft.service import Service
 
 #: Seconds between two calls of `expire`. The time since the last one is lost with the leader.
 _MAX_INTERVAL: Final = 0.5
@@ -58,7 +59,7 @@ class EmbeddedMember:
 @asynccontextmanager
 async def run_member(node: MemberCaller) -> AsyncIterator[WatchHub]:
     """Serve watches. As the leader, end leases and change the settings."""
-    node.raft.serve(SettingsService(node.raft), queries=False)
+    node.raft.serve(Service(request=SettingsService(node.raft).request))
     hub = WatchHub(node)
     expiry = node.raft.on_leader_change(partial(_expire_leases, node))
     watching = asyncio.create_task(hub.run(), name="raftify-watches")

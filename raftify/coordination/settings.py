@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
 from typing import Final
 
 from raftify.coordination.store import protocol
@@ -16,7 +15,7 @@ _OTHER_PROGRAM: Final = "this node runs the coordination service: check the addr
 
 
 class SettingsService:
-    """Implements `Service` for the requests in `protocol.SETTINGS`.
+    """Has the `request` handler of the node's `Service`, for `protocol.SETTINGS`.
 
     Each client can propose a command, and the state machine does not know its role. So the leader
     checks the role, and appends an entry that no client can propose.
@@ -35,9 +34,3 @@ class SettingsService:
         if not caller.is_administrator:
             raise PermissionDenied("only an administrator can change the quota")
         return await self._raft.leadership(self._raft.metrics().term).append(data, use_reserve=True)
-
-    async def query(self, _data: bytes, /) -> bytes:
-        raise UnsupportedCommand(_OTHER_PROGRAM)
-
-    def stream(self, _data: bytes, /) -> AsyncIterator[bytes]:
-        raise UnsupportedCommand(_OTHER_PROGRAM)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -34,12 +34,14 @@ from raftify.objects.values.methods import split_call
 from raftify.objects.watch.history import ChangeHistory, WatchRequest, WatchUpdate
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
-from raftify.raft.service import Caller
+from raftify.raft.service import Caller, Service
 from raftify.raft.wire.report import RunningState
 
 #: Seconds for which the stop waits for the cancelled tasks. They do not wait for their threads.
 _STOP_TIMEOUT: Final = 1.0
 _EFFECT_THREAD: Final = "raftify-effect"
+#: The name in errors of a read that is not code of the program.
+_RECORDS_LABEL: Final = "a read of records"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +76,7 @@ class MemberService:
         self._raft = raft
         self._definition = definition
         self._config = config
+        self._logger = logger
         self._threads = Threads(raft, partial(environment.create_thread, MACHINE_THREAD), logger)
         self._runner = environment.create_runner(definition, replica, self._threads)
         # With turns, each effect that computes would take time from the commands.
@@ -95,7 +98,9 @@ class MemberService:
         self._threads.background.add(checking, "check the keys of dicts")
         reporting = report_jobs(raft, definition, environment.clocks, self._read_records)
         self._threads.background.add(asyncio.create_task(reporting), "count the jobs")
-        raft.serve(self)
+        raft.serve(
+            Service(request=self.request, start_query=self._start_query, stream=self.history.stream)
+        )
         raft.on_leader_change(self._pipeline.lead)
         self._closing = asyncio.create_task(self._close_after(raft), name="raftify-member")
 
@@ -122,40 +127,47 @@ class MemberService:
             return self._pipeline.submit(checked_step(data, caller))
         return self._pipeline.request(data, caller.owner)
 
-    async def query(self, data: bytes) -> bytes:
+    def _start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
+        """See `Service.start_query`."""
         if data == POSITION_QUERY:
-            return await self.history.position()
-        if data.startswith(PAGE_PREFIX):
-            return await self._read_records(lambda reader: answer_page_query(reader, data))
-        return await self._run_read(partial(self._run_query, data), *self._label_and_limit(data))
-
-    def start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
-        """See `Service.query`. The rare cases, including errors, take the way of `query`."""
-        in_task = partial(self._query_in_task, data, future)
-        if data == POSITION_QUERY or data.startswith(PAGE_PREFIX):
-            in_task()
+            task = asyncio.create_task(self._answer_position(future))
+            self._threads.background.add(task, "answer a query")
+            future.add_done_callback(lambda _: task.cancel())
+        elif data.startswith(PAGE_PREFIX):
+            self._reads.start(
+                lambda reader, *_: answer_page_query(reader, data),
+                _RECORDS_LABEL,
+                self._config.proposal_timeout,
+                future,
+                self._query_error,
+            )
         else:
             label, limit = self._label_and_limit(data)
-            self._reads.start(partial(self._run_query, data), label, limit, future, in_task)
+            function = partial(self._run_query, data)
+            self._reads.start(function, label, limit, future, self._query_error)
 
-    def _query_in_task(self, data: bytes, future: asyncio.Future[bytes]) -> None:
-        async def answer() -> None:
-            try:
-                result = await self.query(data)
-                if not future.done():
-                    future.set_result(result)
-            except RaftifyError as error:
-                if not future.done():
-                    future.set_exception(error)
-            finally:
-                if not future.done() and self._raft.metrics().has_ended:
-                    future.set_exception(NodeStopped("the node has stopped"))
-                elif not future.done():  # the text of other exceptions may be confidential
-                    future.set_exception(QueryFailed("the query failed: see the member's log"))
+    async def _answer_position(self, future: asyncio.Future[bytes]) -> None:
+        position = await self.history.position()
+        if not future.done():
+            future.set_result(position)
 
-        task = asyncio.create_task(answer())
-        self._threads.background.add(task, "answer a query")
-        future.add_done_callback(lambda _: task.cancel())
+    def _query_error(self, error: Exception, label: str) -> Exception:
+        """Return the error for the caller of a query whose function or store has raised `error`."""
+        if isinstance(error, RaftifyError):
+            return self._read_error(error, label)
+        self._logger.warning("failed to answer %s: %r", label, error)
+        # The text of other exceptions may be confidential, so a client does not receive it.
+        failure = QueryFailed("the query failed: see the member's log")
+        failure.__cause__ = error
+        return failure
+
+    def _read_error(self, error: Exception, label: str) -> Exception:
+        """Return NodeStopped if the stop of the node has closed the store, or else `error`."""
+        if not isinstance(error, StorageError):
+            return error
+        if self._raft.metrics().running_state is RunningState.RUNNING:
+            return error
+        return NodeStopped(f"the node stopped during {label}")
 
     def _label_and_limit(self, data: bytes) -> tuple[str, float]:
         method = self._definition.queries.get(split_call(data)[0])
@@ -169,9 +181,6 @@ class MemberService:
         readable = self._shapes.view.readable(reader, shape)
         return run_query(self._definition, readable, data, context)
 
-    def stream(self, data: bytes) -> AsyncIterator[bytes]:
-        return self.history.stream(data)
-
     async def read(
         self, function: Callable[[Reader, Context], R], label: str, time_limit: float
     ) -> R:
@@ -180,23 +189,16 @@ class MemberService:
         def checked(reader: Reader, context: Context, shape: bytes | None) -> R:
             return function(self._shapes.view.readable(reader, shape), context)
 
-        return await self._run_read(checked, label, time_limit)
+        return await self._reads.run(checked, label, time_limit, self._read_error)
 
     async def _read_records(self, function: Callable[[Reader], R]) -> R:
         """Run `function` on the stored records, whatever their shape is."""
-        return await self._run_read(
-            lambda reader, *_: function(reader), "a read of records", self._config.proposal_timeout
+        return await self._reads.run(
+            lambda reader, *_: function(reader),
+            _RECORDS_LABEL,
+            self._config.proposal_timeout,
+            self._read_error,
         )
-
-    async def _run_read(
-        self, function: Callable[[Reader, Context, bytes | None], R], label: str, time_limit: float
-    ) -> R:
-        try:
-            return await self._reads.run(function, label, time_limit)
-        except StorageError:
-            if self._raft.metrics().running_state is RunningState.RUNNING:
-                raise
-            raise NodeStopped(f"the node stopped during {label}") from None
 
 
 class Member(StateCaller[S]):

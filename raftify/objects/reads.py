@@ -19,6 +19,9 @@ from raftify.objects.store.records import SHAPE, Reader, StoreReader, read_head
 from raftify.objects.store.replica import Replica
 
 R = TypeVar("R")
+#: Receives an exception of a read function or of the store, and the label of the read. It returns
+#: the exception for the caller.
+_ConvertError = Callable[[Exception, str], Exception]
 
 #: Seconds after which another thread takes the reads that wait behind a slow one.
 _SHARE_SECONDS: Final = 0.02
@@ -40,8 +43,7 @@ class _Read:
     label: str
     time_limit: float
     future: asyncio.Future[Any]
-    #: Is called instead of passing on an exception of the function or of the store.
-    on_error: Callable[[], None] | None = None
+    convert_error: _ConvertError
 
 
 @dataclass(slots=True)
@@ -62,6 +64,8 @@ class Reads:
         self._replica = replica
         self._threads = threads
         self._queue: deque[_Read] = deque()
+        #: The reads that have failed because the store is not usable. They run again later.
+        self._postponed: deque[_Read] = deque()
         self._idle: list[InterruptibleExecutor] = []
         self._busy = 0
         #: The labels of the slow reads that are running.
@@ -70,54 +74,48 @@ class Reads:
         self._has_new_group = False
         self._is_closed = False
 
-    async def run(
-        self, function: Callable[[Reader, Context, bytes | None], R], label: str, time_limit: float
-    ) -> R:
-        """Return the result of `function` for the applied records, their context and their shape.
-
-        After a cancellation or `time_limit` seconds, the snapshot of a slow read is closed, because
-        the file of the store grows while it is open.
-
-        Raises:
-            QueryFailed: the time limit has passed.
-            Overloaded: all threads are in code that does not end.
-            NodeStopped: `close` was called.
-        """
-        while not self._is_closed:
-            future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
-            self._queue.append(read := _Read(function, label, time_limit, future))
-            self._start_group()
-            try:
-                return await future
-            except asyncio.CancelledError:
-                with suppress(ValueError):
-                    self._queue.remove(read)  # it has the request, and no limit counts that now
-                raise
-            except StorageError:
-                if self._replica.is_usable:
-                    raise
-            while not self._replica.is_usable and not self._is_closed:  # noqa: ASYNC110 - rare
-                await asyncio.sleep(_RETRY_INTERVAL)
-        raise NodeStopped("the node has stopped")
-
     def start(
         self,
         function: Callable[[Reader, Context, bytes | None], R],
         label: str,
         time_limit: float,
         future: asyncio.Future[R],
-        on_error: Callable[[], None],
+        convert_error: _ConvertError,
     ) -> None:
-        """Like `run`, without a task. If `function` or the store raises, call `on_error`."""
+        """Resolve `future` with the result of `function` for the applied records.
+
+        `function` receives a snapshot of the records, their context and their stored shape. The
+        future fails with QueryFailed after `time_limit` seconds of running, with Overloaded if all
+        threads are in code that does not end, and with NodeStopped after `close`.
+
+        Args:
+            label: names the read in errors. Reads with equal labels share the limit `MAX_SLOW`.
+
+        Raises:
+            NodeStopped: `close` was called already.
+        """
         if self._is_closed:
             raise NodeStopped("the node has stopped")
-        self._queue.append(_Read(function, label, time_limit, future, on_error))
+        self._queue.append(_Read(function, label, time_limit, future, convert_error))
         self._start_group()
+
+    async def run(
+        self,
+        function: Callable[[Reader, Context, bytes | None], R],
+        label: str,
+        time_limit: float,
+        convert_error: _ConvertError = lambda error, _label: error,
+    ) -> R:
+        """Call `start` with a new future, and wait for it."""
+        future: asyncio.Future[R] = asyncio.get_running_loop().create_future()
+        self.start(function, label, time_limit, future, convert_error)
+        return await future
 
     def close(self) -> None:
         """End the idle threads. The cancelled tasks of `Threads.background` end the others."""
         self._is_closed = True
         _fail(self._queue, NodeStopped("the node has stopped"))
+        _fail(self._postponed, NodeStopped("the node has stopped"))
         while self._idle:
             self._idle.pop().interrupt(Interrupted)
 
@@ -169,7 +167,7 @@ class Reads:
             if slow is not None:
                 self._slow.remove(slow.label)
             job.cancel()
-            _deliver(group)
+            self._deliver(group)
             group.waiting.extend(filter(None, [group.running]))
             _fail(group.waiting, NodeStopped("the node has stopped"))
             if group.reader is not None:
@@ -183,8 +181,8 @@ class Reads:
     ) -> None:
         seconds = 0.0  # it counts the checks, so that a pause of the process does not count
         while not job.done():
-            _deliver(group)
-            # No limit counts the requests of the ended reads of `start`.
+            self._deliver(group)
+            # No limit counts the requests of the ended reads.
             self._queue = deque(read for read in self._queue if not read.future.done())
             seconds += _SHARE_SECONDS
             if (read := group.running) is not None:
@@ -221,22 +219,43 @@ class Reads:
                 group.finished.append((read, None, error))
             group.running = None
 
+    def _deliver(self, group: _Group) -> None:
+        """Resolve the futures of the reads that the thread has finished."""
+        while group.finished:
+            read, result, error = group.finished.popleft()
+            if read.future.done():
+                continue
+            if error is None:
+                read.future.set_result(result)
+            elif isinstance(error, StorageError) and self._must_wait_for_store():
+                self._postpone(read)
+            elif isinstance(error, Exception) and not isinstance(error, StopIteration):
+                read.future.set_exception(read.convert_error(error, read.label))
+            else:  # a future cannot pass on StopIteration, and SystemExit would end the event loop
+                failure = QueryFailed(f"{read.label} raised {type(error).__name__}")
+                failure.__cause__ = error
+                read.future.set_exception(failure)
 
-def _deliver(group: _Group) -> None:
-    while group.finished:
-        read, result, error = group.finished.popleft()
-        if read.future.done():
-            continue
-        if error is None:
-            read.future.set_result(result)
-        elif read.on_error is not None:
-            read.on_error()
-        elif isinstance(error, Exception) and not isinstance(error, StopIteration):
-            read.future.set_exception(error)
-        else:  # a future cannot pass on StopIteration, and SystemExit would end the event loop
-            failure = QueryFailed(f"{read.label} raised {type(error).__name__}")
-            failure.__cause__ = error
-            read.future.set_exception(failure)
+    def _must_wait_for_store(self) -> bool:
+        return not self._replica.is_usable and not self._is_closed
+
+    def _postpone(self, read: _Read) -> None:
+        """Run `read` again when the store is usable. One task waits for all postponed reads."""
+        if not self._postponed:
+            retrying = asyncio.create_task(self._retry_postponed())
+            self._threads.background.add(retrying, "repeat reads")
+        self._postponed.append(read)
+
+    async def _retry_postponed(self) -> None:
+        await asyncio.sleep(_RETRY_INTERVAL)
+        reads = [read for read in self._postponed if not read.future.done()]
+        self._postponed.clear()
+        if self._must_wait_for_store():
+            for read in reads:
+                self._postpone(read)
+        else:
+            self._queue.extend(reads)
+            self._start_group()
 
 
 def _fail(reads: deque[_Read], error: Exception) -> None:

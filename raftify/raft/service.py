@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable
+import asyncio
+import inspect
+from collections.abc import AsyncIterator, Awaitable, Callable
+from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
-from typing import NamedTuple, Protocol
+from typing import NamedTuple
+
+from raftify.errors import ConfigError
+from raftify.errors.arguments import short_repr
 
 
 class Caller(NamedTuple):
@@ -33,54 +39,63 @@ def _owner_of(caller: Caller) -> bytes:
     return blake2b(f"{caller.is_administrator} {caller.name}".encode(), digest_size=8).digest()
 
 
-class Service(Protocol):
-    """Answers requests, queries and streams beside the state machine; see `Raft.serve`.
+RequestHandler = Callable[[bytes, Caller, float], Awaitable[bytes]]
+StartQuery = Callable[[bytes, asyncio.Future[bytes]], None]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Service:
+    """The handlers that answer requests, queries and streams on a node; see `Raft.serve`.
 
     Provisional: a minor release can change this class.
 
-    The methods run on the node's event loop, and must not block it. They receive any bytes that a
-    client sends. The caller receives an exception of `raftify.errors` with its class. Any other
-    exception fails only this call. It is logged at most once in ten seconds for each class.
+    Each handler is optional. Without `start_query`, the state machine answers the queries. Without
+    `request` or `stream`, these calls fail with UnsupportedCommand.
+
+    The handlers run on the node's event loop, and must not block it. They receive any bytes that a
+    client sends. If a handler raises an exception of `raftify.errors`, the caller receives the same
+    class. Any other exception fails only this call. The node logs it, at most once in ten seconds
+    for each class.
+
+    Attributes:
+        request: `request(data, caller, deadline)` starts the work for `Raft.request`, and returns a
+            new future, task or coroutine. `deadline` is a time of the event loop.
+
+            The node calls it only while it leads, and never for a read-only client. To change the
+            state, append an entry with `Raft.leadership`, and set the result when the entry is
+            applied. The caller sends the request again after an error for which
+            `raftify.errors.is_retryable` is true. So use such an error only if the request had no
+            effect.
+
+            Check `done()` before you set the result: the node fails the future at `deadline` and
+            when it stops, and a caller in this process can cancel it. A task or a coroutine is
+            cancelled then. A plain future costs the least, because the node does not check its
+            result: set only bytes or a RaftifyError.
+        start_query: `start_query(data, future)` starts the work for `Raft.query`, instead of the
+            state machine and while `apply` continues. Unless the query is stale, the state machine
+            has applied all writes that were acknowledged before the query began.
+
+            Set bytes or a RaftifyError on `future`, at once or later. If you do it later, check
+            `done()` first: the node fails the future at the deadline and when it stops, and cancels
+            it if the caller has gone. To stop your work then, use `add_done_callback`.
+        stream: `stream(data)` returns an asynchronous iterator of the messages for
+            `RaftServiceClient.stream`. Any member calls it, not only the leader.
+
+            The node takes the next message when the client asks for it, which costs a round trip.
+            So put all available data into one message, up to `Config.max_proposal_bytes`. If the
+            client has gone, the node cancels the iterator's current step and releases the iterator.
+
+    Raises:
+        ConfigError: a handler is not callable, or `start_query` is a coroutine function.
     """
 
-    def request(self, data: bytes, caller: Caller, deadline: float, /) -> Awaitable[bytes]:
-        """Start the work for `Raft.request`; return a new future, task or coroutine.
+    request: RequestHandler | None = None
+    start_query: StartQuery | None = None
+    stream: Callable[[bytes], AsyncIterator[bytes]] | None = None
 
-        It is called only while this node leads, and never for a read-only client. To change the
-        state, append an entry with `Raft.leadership`, and set the result when it is applied. The
-        request is sent again after an error for which `raftify.errors.is_retryable` is true, so
-        use such an error only if the request had no effect.
-
-        Check `done()` before you set the result: the node fails the future at `deadline` and when
-        it stops, and a caller in this process can cancel it. A task or a coroutine is cancelled
-        then. A plain future costs the least, because the node does not check it: set only bytes or
-        a RaftifyError.
-
-        Args:
-            deadline: a time of the event loop.
-        """
-        ...
-
-    async def query(self, data: bytes, /) -> bytes:
-        """Answer `Raft.query` instead of the state machine, while `apply` continues.
-
-        Unless the query is stale, the state machine has applied all writes that were acknowledged
-        before it. The call is cancelled at the caller's deadline.
-
-        Each call costs a task. To avoid that for the queries of clients, a service can also have
-        the method `start_query(data, future)`. It later sets bytes or a RaftifyError, unless the
-        future is done: the node fails it at the deadline, and cancels it if the client has gone.
-
-        Raises:
-            RaftifyError: for the caller. After any other exception it receives QueryFailed.
-        """
-        ...
-
-    def stream(self, data: bytes, /) -> AsyncIterator[bytes]:
-        """Return the messages for `RaftServiceClient.stream`. It is called on any member.
-
-        The node takes the next message when the client asks for it, which costs a round trip. So
-        put all available data into one message, up to `Config.max_proposal_bytes`. If the client
-        has gone, the node cancels the iterator's current step and releases the iterator.
-        """
-        ...
+    def __post_init__(self) -> None:
+        for handler in (self.request, self.start_query, self.stream):
+            if handler is not None and not callable(handler):
+                raise ConfigError(f"a handler must be a function, not {short_repr(handler)}")
+        if inspect.iscoroutinefunction(self.start_query):  # its coroutine would never run
+            raise ConfigError("start_query must be a plain function that resolves its future")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from msgspec import msgpack, structs
 
-from raftify import AbstractStateMachine, Caller, Config, Node, RaftifyError, errors
+from raftify import AbstractStateMachine, Caller, Config, Node, RaftifyError, Service, errors
 from raftify.cli.main import main
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store import records
@@ -118,11 +118,8 @@ class ForgedResponses:
         future.set_result(self.response if parts and parts[0] else (1).to_bytes(8))
         return future
 
-    async def query(self, data: bytes) -> bytes:
-        return self.response
-
-    def stream(self, data: bytes) -> AsyncIterator[bytes]:
-        raise NotImplementedError
+    def start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
+        future.set_result(self.response)
 
 
 @simulated(1, machine=Journal)
@@ -131,7 +128,7 @@ async def test_the_responses_to_a_client_are_data(
 ) -> None:
     node, service = await cluster.leader(), ForgedResponses()
     assert node.facade is not None
-    node.facade.serve(service)
+    node.facade.serve(Service(request=service.request, start_query=service.start_query))
     caller = SimulatedClient(Bank, cluster)
 
     def failure(name: str, argument: str, attributes: dict[str, Any]) -> bytes:

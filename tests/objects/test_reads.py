@@ -81,6 +81,26 @@ async def test_a_thread_that_finishes_after_the_stop_ends() -> None:
     assert [thread.has_ended for thread in store.created] == [True]
 
 
+@virtual_time
+async def test_a_read_waits_for_a_damaged_store_until_its_repair_or_the_stop() -> None:
+    store = Store()
+    store.replica.damage = "a bad record"
+    repaired = await store.start_read()
+    await asyncio.sleep(1)
+    assert not repaired.done()
+    store.replica.records.write(Changes({b"x": b"rebuilt"}))
+    store.replica.damage = ""
+    assert await repaired == b"rebuilt"
+
+    store.replica.damage = "another bad record"
+    stopped = await store.start_read()
+    await asyncio.sleep(1)
+    store.reads.close()
+    with pytest.raises(NodeStopped):
+        await stopped
+    await store.threads.background.end(timeout=1)
+
+
 @pytest.fixture
 def slow_reads(monkeypatch: pytest.MonkeyPatch) -> None:
     async def run_slowly(call: Callable[..., None], group: Any) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from raftify import AbstractStateMachine, Caller, Raft, RejectEntry
+from raftify import AbstractStateMachine, Caller, Raft, RejectEntry, Service
 
 
 class Journal(AbstractStateMachine):
@@ -41,7 +41,7 @@ class JournalService:
         self.is_holding = False
         self.held: list[asyncio.Future[bytes]] = []
         self.open_streams = 0
-        raft.serve(self)
+        raft.serve(Service(request=self.request, start_query=self.start_query, stream=self.stream))
 
     def _raise_next_error(self) -> None:
         if self.errors:
@@ -55,9 +55,9 @@ class JournalService:
             return self.held[-1]
         return self._raft.leadership(self._raft.metrics().term).append(data.upper())
 
-    async def query(self, data: bytes) -> bytes:
+    def start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
         self._raise_next_error()
-        return data + b"".join(self._journal.entries)
+        future.set_result(data + b"".join(self._journal.entries))
 
     async def stream(self, data: bytes) -> AsyncIterator[bytes]:
         self._raise_next_error()

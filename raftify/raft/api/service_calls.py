@@ -102,28 +102,20 @@ class ServiceCalls:
 
     _node: RaftNode[Any]
 
-    def serve(self, service: Service, *, queries: bool = True) -> None:
-        """Let `service` answer `request`, `query` and the streams of clients on this node.
+    def serve(self, service: Service) -> None:
+        """Let the handlers of `service` answer requests, queries and streams on this node.
 
         Provisional: a minor release can change this method.
 
         Call it on each member, before or directly after its start. Calls that arrive in the first
         second after the start wait for the service.
 
-        Args:
-            queries: False lets the state machine continue to answer `query`.
-
         Raises:
-            ConfigError: `service` lacks a method, or this node has a service already.
+            ConfigError: `service` is not a `Service`, or this node has a service already.
         """
-        if not all(callable(getattr(service, n, None)) for n in ("request", "query", "stream")):
-            raise ConfigError(
-                f"service must have the methods request, query and stream: {short_repr(service)}"
-            )
-        node = self._node
-        node.service.serve(service, queries=check_bool("queries", queries))
-        if queries:
-            node.reads.answer_with(node.service.query)
+        if not isinstance(service, Service):
+            raise ConfigError(f"service must be a Service, not {short_repr(service)}")
+        self._node.service.serve(service)
 
     async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
         """Send `data` to the leader's `Service`; return its result. `data` is not appended.

@@ -112,7 +112,7 @@ RAFT: Final[Table] = {
     "state_machine": {},
     "storage": {},
     "services": {},
-    "serve": {"service": "service", "queries": "flag"},
+    "serve": {"service": "service"},
     "request": {"data": "payload", "timeout": "timeout"},
     "leadership": {"term": "term"},
     "inspect": {"decoder": "decoder"},

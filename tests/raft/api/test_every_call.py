@@ -47,7 +47,7 @@ REASONS: Final = {
     **dict.fromkeys(
         ["Context.*", "Cron", "Effect*", "Scheduled*", "effect"], "tested in tests/objects/jobs"
     ),
-    "Service*": "implemented by users, called by the node",
+    "Service*": "tested in test_service.py",
     **dict.fromkeys(["Caller", "Leadership"], "created by the node"),
     "Leadership.*": "tested in test_service.py",
     "StreamingStateMachine*": "implemented by users, called by the node",

@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftify import Caller, Raft
+from raftify import Caller, Raft, Service
 from raftify.concurrency.tasks import settle
 from raftify.errors import (
     ConfigError,
@@ -28,6 +28,11 @@ from raftify.errors import (
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.service import Journal, JournalService
 from tests.support.simulation import follower, simulated
+
+
+class Echo(Journal):
+    def query(self, data: bytes) -> bytes:
+        return data
 
 
 def serve_all(cluster: SimulatedCluster) -> dict[int, JournalService]:
@@ -71,7 +76,7 @@ async def test_another_exception_fails_only_its_call(cluster: SimulatedCluster) 
     async with cluster.client() as client:
         with pytest.raises(OutcomeUnknown, match="`request` of the service failed: see the log"):
             await client.request(b"a")
-        with pytest.raises(QueryFailed, match="`query` of the service failed: see the log"):
+        with pytest.raises(QueryFailed, match="`start_query` of the service failed: see the log"):
             await client.query(b"")
         with pytest.raises(QueryFailed, match="`stream` of the service failed: see the log"):
             await anext(client.stream(b"0"))
@@ -121,6 +126,40 @@ async def test_a_node_without_a_service_says_so(cluster: SimulatedCluster) -> No
             await anext(client.stream(b"0"))
 
 
+@simulated(1, machine=Echo)
+async def test_each_handler_is_optional(cluster: SimulatedCluster) -> None:
+    (await cluster.leader()).raft.serve(Service())
+    async with cluster.client() as client:
+        assert await client.query(b"?") == b"?"
+        with pytest.raises(UnsupportedCommand, match="has no `request`"):
+            await client.request(b"a")
+        with pytest.raises(UnsupportedCommand, match="has no `stream`"):
+            await anext(client.stream(b"0"))
+
+
+def test_a_handler_that_could_not_answer_is_refused() -> None:
+    with pytest.raises(ConfigError, match="must be a function"):
+        Service(request=cast("Any", "text"))
+    with pytest.raises(ConfigError, match="must be a plain function"):
+        Service(start_query=cast("Any", asyncio.sleep))
+
+
+@simulated(1, machine=Journal)
+async def test_the_end_of_a_query_reaches_its_future(cluster: SimulatedCluster) -> None:
+    node, held = await cluster.leader(), list[asyncio.Future[bytes]]()
+    node.raft.serve(Service(start_query=lambda _, future: held.append(future)))
+    with pytest.raises(DeadlineExceeded):
+        await node.raft.query(b"", timeout=1)
+    cancelled, stopped = (asyncio.create_task(node.raft.query(b"")) for _ in range(2))
+    await cluster.until(lambda: len(held) == 3)
+    await settle(cancelled)
+    assert sorted(future.cancelled() for future in held[1:]) == [False, True]
+    await node.stop()
+    with pytest.raises(NodeStopped):
+        await stopped
+    assert all(future.done() for future in held)
+
+
 @simulated(1, machine=Journal, max_pending_requests=2, max_send_queue_bytes=1 << 20)
 async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
@@ -146,7 +185,7 @@ async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster
 async def test_a_request_can_be_a_task_or_a_coroutine(
     cluster: SimulatedCluster, start: Any
 ) -> None:
-    (service,), raft = serve_all(cluster).values(), (await cluster.leader()).raft
+    raft = (await cluster.leader()).raft
     ended = []
 
     async def answer(data: bytes) -> bytes:
@@ -155,7 +194,7 @@ async def test_a_request_can_be_a_task_or_a_coroutine(
         finally:
             ended.append(data)
 
-    vars(service)["request"] = lambda data, *_: start(answer(data))
+    raft.serve(Service(request=lambda data, *_: start(answer(data))))
     with pytest.raises(DeadlineExceeded):
         await raft.request(b"60", timeout=1)
     with pytest.raises(OutcomeUnknown, match="`request` of the service failed"):

@@ -8,6 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
+from raftify import Service
 from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.client.spread_reads import MIN_PATIENCE, PERIOD, SpreadReads
@@ -91,16 +92,12 @@ async def test_clients_spread_their_reads_over_all_members(
     assert all(node.machine.queries for node in cluster.running())
 
 
-class Starting:
-    """A service with `start_query`. It answers only the query b"fast"."""
-
-    request = query = stream = print
-
-    def start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
-        if data == b"fast":
-            future.set_result(data)
-        elif data == b"bug":
-            raise KeyError("confidential")
+def start_query(data: bytes, future: asyncio.Future[bytes]) -> None:
+    """Answer only the query b"fast"."""
+    if data == b"fast":
+        future.set_result(data)
+    elif data == b"bug":
+        raise KeyError("confidential")
 
 
 @simulated(1, max_pending_requests=4)
@@ -108,7 +105,7 @@ async def test_a_slow_query_keeps_neither_the_results_nor_the_places_of_its_batc
     cluster: SimulatedCluster,
 ) -> None:
     node = await cluster.leader()
-    node.raft.serve(Starting())  # type: ignore[arg-type]
+    node.raft.serve(Service(start_query=start_query))
 
     def start(*queries: bytes) -> list[asyncio.Future[bytes]]:
         return [asyncio.ensure_future(node.runtime.api.query(q, timeout=5)) for q in queries]

@@ -94,7 +94,7 @@ def test_each_public_class_with_coroutines_has_a_blocking_form() -> None:
         kind = getattr(raftify, name)
         if kind in (raftify.Watch, raftify.ClusterWatch):  # their blocking forms are generators
             continue
-        if kind in (raftify.Service, raftify.Leadership):  # a service runs on the event loop
+        if kind is raftify.Leadership:  # a service runs on the event loop
             continue
         if inspect.getmembers(kind, inspect.iscoroutinefunction) and not inspect.isabstract(kind):
             assert FORMS[kind] is getattr(blocking, name)

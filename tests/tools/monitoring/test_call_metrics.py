@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftify import Raft, create_client
+from raftify import Raft, Service, create_client
 from raftify.errors import RaftifyError, RejectEntry
 from raftify.monitoring.prometheus import _samples
 from raftify.raft.transport.interface import Health
@@ -40,8 +40,6 @@ class Machine(PlainTally):
 class Forwarder:
     """A service that appends each request."""
 
-    query = stream = print
-
     def __init__(self, raft: Raft[Any]) -> None:
         self._raft = raft
 
@@ -66,8 +64,7 @@ async def test_a_call_that_waits_for_the_state_machine_is_slow_and_fails(
 ) -> None:
     (kind, call), node, leader = CALLS[name], cluster.nodes[node_id], cluster.nodes[1]
     await cluster.converge()
-    service: Any = Forwarder(leader.raft)
-    leader.raft.serve(service, queries=False)
+    leader.raft.serve(Service(request=Forwarder(leader.raft).request))
     node.stall(disk=False)
     with node.raft.monitor.measure_latencies(), leader.raft.monitor.measure_latencies():
         (result,) = await asyncio.gather(call(node.raft), return_exceptions=True)

@@ -4,82 +4,42 @@ from __future__ import annotations
 
 import asyncio
 import copy
-import inspect
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import filterfalse
 from typing import Any, Final
 
-from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed, RaftifyError
+from raftify.errors import Overloaded, RaftifyError
 from raftify.errors.timeouts import naming_timeout, timed_out
 from raftify.raft.latency import Calls
+from raftify.raft.node.apply.queries import AnswerQueries, Query
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
 
 #: Reads share a batch only if their timeouts differ by less than this number of seconds.
 _TIMEOUT_STEP: Final = 0.01
-#: Maximum number of queries that are passed to the state machine's thread together.
-_MAX_QUERIES: Final = 1024
 #: Seconds for which a batch collects reads while the previous one waits for its read index. A round
 #: costs each member as much as dozens of reads.
 _COLLECT_SECONDS: Final = 0.01
 
-_Answer = Callable[[bytes], Awaitable[bytes]]
-#: Starts a query, and later resolves its future.
-_Start = Callable[[bytes, asyncio.Future[bytes]], None]
-
 
 @dataclass(slots=True, eq=False)
 class _Batch:
-    """Reads that began together. `waiting` is the number of their callers that still wait."""
+    """Reads that began at about the same time, and with about the same timeout."""
 
+    #: A time of the event loop. It is the deadline of the first read, and applies to all.
     deadline: float
+    #: The timeout of the first read in seconds.
     timeout: float
+    #: Runs `ReadBatcher._process`.
     task: asyncio.Task[None] = field(init=False)
-    #: The reads that need only the index, with the query that their caller then answers.
-    index_reads: list[tuple[asyncio.Future[int], bytes | None]] = field(default_factory=list)
-    queries: list[tuple[asyncio.Future[bytes], bytes]] = field(default_factory=list)
-    waiting: int = 0
-    #: The futures that `start` has returned. They count as waiting until `_release_started`.
-    started: list[asyncio.Future[bytes]] = field(default_factory=list)
-    #: Replaces the state machine for `queries`.
-    start: _Start | None = None
-    #: The tasks that run a coroutine for a query, and one timer for all of them.
-    answering: dict[asyncio.Task[Any], bytes] = field(default_factory=dict)
-    timer: asyncio.TimerHandle | None = None
-    #: The errors for the tasks that `interrupt` has cancelled.
-    errors: dict[asyncio.Task[Any], Exception] = field(default_factory=dict)
-
-    def reads(self) -> list[tuple[asyncio.Future[Any], bytes | None]]:
-        return [*self.index_reads, *self.queries]
-
-    async def answer(self, answer: _Answer, query: bytes) -> bytes:
-        """Like `asyncio.timeout_at(deadline)` around `answer`, which costs as much as a read."""
-        task = asyncio.current_task()
-        assert task is not None
-        if self.timer is None:
-            self.timer = task.get_loop().call_at(self.deadline, self._expire)
-        self.answering[task], cancelling = query, task.cancelling()
-        try:
-            return await answer(query)
-        except asyncio.CancelledError:
-            if task in self.errors and task.cancelling() <= cancelling + 1:
-                raise self.errors[task] from None
-            raise
-        finally:
-            if self.answering.pop(task, None) is None:
-                del self.errors[task]
-                task.uncancel()
-
-    def interrupt(self, task: asyncio.Task[Any], error: Exception) -> None:
-        del self.answering[task]
-        self.errors[task] = error
-        task.cancel()
-
-    def _expire(self) -> None:
-        self.timer = None
-        for task in list(self.answering):
-            self.interrupt(task, TimeoutError())
+    #: The futures of all reads that count for the limit. The values are True, for `pop`.
+    futures: dict[asyncio.Future[Any], bool] = field(default_factory=dict)
+    #: The futures of the reads that need only the read index.
+    index_reads: list[asyncio.Future[int]] = field(default_factory=list)
+    #: The queries that `AnswerQueries` has not yet removed.
+    queries: list[Query] = field(default_factory=list)
 
 
 class ReadBatcher:
@@ -93,12 +53,14 @@ class ReadBatcher:
         self,
         context: NodeContext,
         runner: StateMachineRunner,
+        answer: AnswerQueries,
         read_index: Callable[[float], Awaitable[int]] | None,
         calls: Calls | None = None,
     ) -> None:
         """Create a batcher.
 
         Args:
+            answer: starts the queries of a batch, and resolves their futures.
             read_index: requests a read index within a timeout. None: the reads are stale.
             calls: records the reads. None: the transport does.
         """
@@ -108,10 +70,7 @@ class ReadBatcher:
         self._calls = calls or Calls()
         self._read_index = read_index
         self._runner = runner
-        #: None if the queries are answered together, on the state machine's thread.
-        self._answer: _Answer | None = (
-            runner.query if inspect.iscoroutinefunction(runner.state_machine.query) else None
-        )
+        self._answer = answer
         #: The batches that still accept reads, by their timeout.
         self._open: dict[float, _Batch] = {}
         #: All batches that have a waiting caller.
@@ -133,99 +92,79 @@ class ReadBatcher:
                 )
         return index
 
-    def answer_with(self, answer: _Answer) -> None:
-        """Let `answer` replace the state machine's `query`."""
-        self._answer = answer
+    def fail_waiting(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail the queries that wait for their read index or for the state machine.
 
-    def fail_waiting(self, make_error: Callable[[], RaftifyError], *, coroutines: bool) -> None:
-        """Fail the reads, except the state machine's running query and its copies.
-
-        Args:
-            coroutines: also interrupt the queries whose coroutine has started.
+        The query that the state machine is running stays, and so do the queries with equal data.
+        The queries that a `Service` has started also stay: they do not wait for the state machine.
         """
         running = self._runner.running
         kept = None if running is None else running.query
         for batch in self._batches:
-            for future, query in batch.reads():
+            for future, query in batch.queries:
                 if query != kept and not future.done():
                     future.set_exception(make_error())
-            for task, query in list(batch.answering.items()):
-                if coroutines and query != kept:
-                    batch.interrupt(task, make_error())
 
     def on_tick(self) -> None:
         """Release the ended queries of `start` in slow batches. No limit counts their bytes."""
         for batch in list(self._batches):
             batch.queries[:] = [(f, b"" if f.done() else query) for f, query in batch.queries]
-            self._release_started(batch)
+            self._release_ended(batch)
 
-    def start(self, query: bytes, timeout: float, start: _Start | None) -> asyncio.Future[bytes]:
-        """Like `read`, but it needs no task. Without `start`, a plain `query` must answer."""
+    def start(self, query: bytes, timeout: float) -> asyncio.Future[bytes]:
+        """Like `read`, but without a task. The read is released with its batch, or at a tick."""
         future: asyncio.Future[bytes] = self._state.check_loop().create_future()
         if self._waiting >= self._limit:
             future.set_exception(self._overloaded())
             return future
         batch = self._open.get(timeout // _TIMEOUT_STEP) or self._open_batch(timeout)
         batch.queries.append((future, query))
-        batch.started.append(future)
-        batch.start = start
+        batch.futures[future] = True
         self._waiting += 1
-        batch.waiting += 1
         return future
 
     def _overloaded(self) -> Overloaded:
         return Overloaded(f"{self._limit} reads are pending already; retry more slowly")
 
-    async def read(self, query: bytes | None, timeout: float, answer: _Answer | None = None) -> Any:
-        """Return the result of `Raft.query` or, without a query, of `Raft.read_index`.
-
-        Args:
-            answer: like `answer_with`, for this query.
-        """
+    async def read(self, query: bytes | None, timeout: float) -> Any:
+        """Return the result of `Raft.query` or, without a query, of `Raft.read_index`."""
         loop, calls = self._state.check_loop(), self._calls
         if self._waiting >= self._limit:
             with calls.measure():
                 raise self._overloaded()
         start = calls.sample(loop.time()) if calls.is_on else None  # optimized: `Calls.measure`
         batch = self._open.get(timeout // _TIMEOUT_STEP) or self._open_batch(timeout)
-        future, answer = loop.create_future(), answer or self._answer
-        if query is None or answer is not None:
-            batch.index_reads.append((future, query))
+        future = loop.create_future()
+        if query is None:
+            batch.index_reads.append(future)
         else:
             batch.queries.append((future, query))
+        batch.futures[future] = True
         self._waiting += 1
-        batch.waiting += 1
         try:
-            result = await future
-            if query is None or answer is None:
-                return result
-            # A coroutine runs in the task of its caller, so that the caller can cancel it.
-            return await batch.answer(answer, query)
-        except TimeoutError:
-            calls.errors[DeadlineExceeded.__name__] += 1
-            raise timed_out("no response to the query", timeout) from None
+            return await future
         except BaseException as error:
             calls.count(error)
             raise
         finally:
             if start is not None:
                 calls.observe(loop.time() - start)
-            self._release(batch, 1)
+            if batch.futures.pop(future, False):
+                self._release(batch, 1)
 
     def _release(self, batch: _Batch, count: int) -> None:
+        """Count that reads have left `batch.futures`. End the batch after its last read."""
         self._waiting -= count
-        batch.waiting -= count
-        if not batch.waiting:
+        if not batch.futures:
             self._close(batch)
             del self._batches[batch]
             batch.task.cancel()
-            if batch.timer is not None:
-                batch.timer.cancel()
 
-    def _release_started(self, batch: _Batch) -> None:
-        pending = [future for future in batch.started if not future.done()]
-        if count := len(batch.started) - len(pending):
-            batch.started = pending
+    def _release_ended(self, batch: _Batch) -> None:
+        """Release the reads of `batch` whose futures are done."""
+        pending = {future: True for future in batch.futures if not future.done()}
+        if count := len(batch.futures) - len(pending):
+            batch.futures = pending
             self._release(batch, count)
 
     def _open_batch(self, timeout: float) -> _Batch:
@@ -246,13 +185,13 @@ class ReadBatcher:
         if error := self._state.stopped_error() if task.cancelled() else task.exception():
             if type(error) is TimeoutError:
                 error = timed_out("no response to the query", batch.timeout)
-            for future in [future for future, _ in batch.reads()] + batch.started:
+            for future in batch.futures:
                 if not future.done():
                     # A shared exception would collect the tracebacks of all callers.
                     own = copy.copy(error).with_traceback(error.__traceback__)
                     own.__cause__ = error.__cause__
                     future.set_exception(own)
-        self._release_started(batch)
+        self._release_ended(batch)
 
     async def _process(self, batch: _Batch, timeout: float) -> None:
         loop, index = asyncio.get_running_loop(), 0
@@ -268,40 +207,19 @@ class ReadBatcher:
                     own_round.set_result(None)
                 remaining = max(batch.deadline - loop.time(), 0)
                 await self._state.wait_for_applied(index, timeout=remaining)
-        for future, _ in batch.index_reads:
+        for future in batch.index_reads:
             if not future.done():
                 future.set_result(index)
-        if batch.start is not None:
-            _start_all(batch.queries, batch.start)
+        if batch.queries:
             async with asyncio.timeout_at(batch.deadline):
-                # Usually only the last one needs a callback.
-                while last := next((f for f in reversed(batch.started) if not f.done()), None):
-                    await asyncio.wait([last])
+                await self._answer_queries(batch)
+
+    async def _answer_queries(self, batch: _Batch) -> None:
+        """Start all queries of `batch`, and wait until their futures are done."""
         while batch.queries:
-            async with asyncio.timeout_at(batch.deadline):
-                await self._answer_first(batch.queries)
+            await self._answer(batch.queries)
             if batch.queries:
-                self._release_started(batch)
-
-    async def _answer_first(self, queries: list[tuple[asyncio.Future[bytes], bytes]]) -> None:
-        """Resolve the first queries, and remove them from the list."""
-        pending = [read for read in queries[:_MAX_QUERIES] if not read[0].done()]
-        results: list[bytes | QueryFailed] = []
-        try:
-            await self._runner.query_some([query for _, query in pending], results)
-        finally:  # also if a slow query exceeds the deadline
-            for (future, _), result in zip(pending, results, strict=False):
-                if future.done():
-                    continue
-                if isinstance(result, bytes):
-                    future.set_result(result)
-                else:
-                    future.set_exception(result)
-        queries[:_MAX_QUERIES] = pending[len(results) :]
-
-
-def _start_all(queries: list[tuple[asyncio.Future[bytes], bytes]], start: _Start) -> None:
-    for future, query in queries:
-        if not future.done():
-            start(query, future)
-    queries.clear()
+                self._release_ended(batch)
+        # The queries usually end in their order, so only the last one needs a callback.
+        while last := next(filterfalse(asyncio.Future.done, reversed(batch.futures)), None):
+            await asyncio.wait([last])

@@ -64,7 +64,6 @@ class NodeService:
         self._raft_loop = raft_loop
         self._requests = requests
         self._runner = runner
-        self._service = service
         self._snapshots = snapshots
         self._turns = turns
         self._discovery = discovery
@@ -108,10 +107,7 @@ class NodeService:
         self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
     ) -> Awaitable[bytes]:
         reads = self._stale_reads if stale else self._local_reads if local else self._leader_reads
-        service = self._service
-        if service.has_plain_query or service.start_query is not None:
-            return reads.start(data, timeout, service.start_query)
-        return reads.read(data, timeout, service.query)
+        return reads.start(data, timeout)
 
     def on_tick(self) -> None:
         """Send the waiting queries of a former leader to the next one, because it may be stuck.
@@ -121,10 +117,7 @@ class NodeService:
         for reads in (self._leader_reads, self._local_reads, self._stale_reads):
             reads.on_tick()
         if not self._state.is_leader:
-            # The queries of a service do not wait for the state machine after they have started.
-            self._leader_reads.fail_waiting(
-                self._executor.not_leader, coroutines=not self._service.has_queries
-            )
+            self._leader_reads.fail_waiting(self._executor.not_leader)
 
     # -- the first membership, and discovery ------------------------------------------------
 

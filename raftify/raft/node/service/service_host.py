@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import secrets
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -24,9 +23,10 @@ from raftify.errors import (
     RaftifyError,
     UnsupportedCommand,
 )
+from raftify.raft.node.apply.queries import Query, machine_queries
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.service import Caller, Service
+from raftify.raft.service import Caller, RequestHandler, Service, StartQuery
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.wire.records import StreamPart
 
@@ -57,15 +57,10 @@ class ServiceHost:
         self._context = context
         self._state = context.state
         self._config = config = context.config
-        self._runner = runner
         self._service: Service | None = None
-        self.has_queries = False
-        #: A plain `query` of the state machine answers, so queries can share a thread switch.
-        self.has_plain_query = self._has_machine_query() and not inspect.iscoroutinefunction(
-            runner.state_machine.query
-        )
-        #: The optional method of the service; see `Service.query`.
-        self.start_query: Callable[[bytes, asyncio.Future[bytes]], None] | None = None
+        #: Answers all queries of this node. `serve` can replace it.
+        self._answer = machine_queries(runner, context.background)
+        self._has_machine_query = type(runner.state_machine).query is not AbstractStateMachine.query
         has_certificate = config.tls is not None and config.tls.node_name
         name = context.state.name if has_certificate else ""
         #: The caller of this node's program.
@@ -81,13 +76,13 @@ class ServiceHost:
         self._reading: list[_Stream] = []
         self._no_log_until: dict[tuple[str, type], float] = {}
 
-    def serve(self, service: Service, *, queries: bool) -> None:
+    def serve(self, service: Service) -> None:
         if self._service is not None:
             raise ConfigError("this node has a service already: call `serve` only once")
-        self._service, self.has_queries, self._is_starting = service, queries, False
-        self.has_plain_query &= not queries
-        if queries and (start := getattr(service, "start_query", None)) is not None:
-            self.start_query = partial(self._start_query, start)
+        self._service = service
+        self._is_starting = False
+        if service.start_query is not None:
+            self._answer = partial(self._start_queries, service.start_query)
         self._state.notify()
 
     def on_tick(self) -> None:
@@ -117,7 +112,11 @@ class ServiceHost:
             _close(stream)
         self._idle.clear()
 
-    def _no_service(self) -> RaftifyError:
+    def _no_handler(self, handler: str) -> RaftifyError:
+        if self._service is not None:
+            return UnsupportedCommand(
+                f"the service of {self._state.label} has no `{handler}`: check the addresses"
+            )
         if self._is_starting:
             return ProposalDropped(f"{self._state.label} is starting, and has no service yet")
         return UnsupportedCommand(
@@ -144,7 +143,7 @@ class ServiceHost:
         loop = self._state.loop or asyncio.get_running_loop()
         deadline = loop.time() + timeout
         try:
-            future = self._admit(len(data)).request(data, caller or self.own_program, deadline)
+            future = self._admit(len(data))(data, caller or self.own_program, deadline)
             if not isinstance(future, asyncio.Future) or isinstance(future, asyncio.Task):
                 future = self._future_of(future)
         except Exception as error:  # noqa: BLE001 - passed to the caller
@@ -175,7 +174,7 @@ class ServiceHost:
         future.add_done_callback(lambda _: task.cancel())
         return future
 
-    def _admit(self, size: int) -> Service:
+    def _admit(self, size: int) -> RequestHandler:
         config, requests = self._config, self._requests
         if size > config.max_proposal_bytes:
             raise ProposalTooLarge(
@@ -184,8 +183,8 @@ class ServiceHost:
             )
         if not self._state.is_leader:
             raise self._context.loop_executor.not_leader()
-        if self._service is None:
-            raise self._no_service()
+        if self._service is None or self._service.request is None:
+            raise self._no_handler("request")
         while requests and requests[0][0].done():
             self._request_bytes -= requests.popleft()[2]
         if (
@@ -196,34 +195,27 @@ class ServiceHost:
                 f"{len(requests)} requests with {self._request_bytes} bytes are pending already; "
                 "retry more slowly"
             )
-        return self._service
+        return self._service.request
 
     # -- queries ----------------------------------------------------------------------------
 
-    async def query(self, data: bytes) -> bytes:
-        """Return the response of the service, or without one that of the state machine."""
-        if self._is_starting and not self._has_machine_query():
+    async def answer_queries(self, queries: list[Query]) -> None:
+        """The `AnswerQueries` of this node: the `Service` answers, or else the state machine."""
+        if self._is_starting and not self._has_machine_query:
             await self._state.wait_forever_until(lambda: not self._is_starting)
-        if self._service is None or not self.has_queries:
-            return await self._runner.query(data)
-        try:
-            return await self._service.query(data)
-        except RaftifyError:
-            raise
-        except Exception as error:
-            raise self._failure("query", QueryFailed, error) from error
+        await self._answer(queries)
 
-    def _start_query(
-        self, start: Callable[..., None], data: bytes, future: asyncio.Future[bytes]
-    ) -> None:
-        try:
-            start(data, future)
-        except Exception as error:  # noqa: BLE001 - passed to the caller
-            if not future.done():
-                future.set_exception(self._failure("query", QueryFailed, error))
-
-    def _has_machine_query(self) -> bool:
-        return type(self._runner.state_machine).query is not AbstractStateMachine.query
+    async def _start_queries(self, start: StartQuery, queries: list[Query]) -> None:
+        """Pass all queries to the `Service`, which resolves their futures later."""
+        for future, data in queries:
+            if future.done():
+                continue
+            try:
+                start(data, future)
+            except Exception as error:  # noqa: BLE001 - passed to the caller
+                if not future.done():
+                    future.set_exception(self._failure("start_query", QueryFailed, error))
+        queries.clear()
 
     # -- streams ----------------------------------------------------------------------------
 
@@ -271,8 +263,8 @@ class ServiceHost:
         return None
 
     def _open(self, data: bytes) -> _Stream:
-        if self._service is None:
-            raise self._no_service()
+        if self._service is None or self._service.stream is None:
+            raise self._no_handler("stream")
         limit = self._config.max_client_calls  # the transport gives one caller at most half
         if len(self._reading) >= limit:
             raise Overloaded(

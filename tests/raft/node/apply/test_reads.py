@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from contextvars import ContextVar
 from unittest.mock import patch
 
 import pytest
@@ -26,6 +27,27 @@ class Sleeper(Tally):
     async def query(self, data: bytes) -> bytes:
         await asyncio.sleep(int(data))
         return data
+
+
+TENANT = ContextVar("TENANT", default=b"none")
+
+
+class Scripted(Tally):
+    """A query names the behaviour of its coroutine."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.tasks: set[object] = set()
+        self.gate: asyncio.Future[None] | None = None
+
+    async def query(self, data: bytes) -> bytes:
+        self.tasks.add(asyncio.current_task())
+        if data == b"wait":
+            self.gate = asyncio.get_running_loop().create_future()
+            await self.gate
+        elif data == b"sleep":
+            await asyncio.sleep(1)
+        return TENANT.get()
 
 
 @simulated(machine=Inverse)
@@ -96,6 +118,47 @@ async def test_a_cancelled_query_does_not_block_writes(cluster: SimulatedCluster
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(raft.query(b"50", timeout=60), 0.5)
     assert await raft.propose(b"a", timeout=1) == b"a:1"
+
+
+@simulated(1, machine=Scripted)
+async def test_coroutines_share_a_task_but_not_the_variables_of_a_caller(
+    cluster: SimulatedCluster[Scripted],
+) -> None:
+    node = await cluster.leader()
+    await node.raft.read_index()
+    TENANT.set(b"first caller")
+    assert await asyncio.gather(*(node.raft.query(b"") for _ in range(100))) == [b"none"] * 100
+    assert len(node.machine.tasks) == 1
+
+
+@pytest.mark.parametrize("is_ending", [False, True])
+@simulated(1, machine=Scripted)
+async def test_a_cancellation_interrupts_only_its_own_coroutine(
+    cluster: SimulatedCluster[Scripted], is_ending: bool
+) -> None:
+    node = await cluster.leader()
+    api = node.runtime.api
+    first, second = (asyncio.ensure_future(api.query(q, timeout=5)) for q in (b"wait", b"sleep"))
+    await asyncio.sleep(1)
+    assert node.machine.gate is not None
+    if is_ending:
+        node.machine.gate.set_result(None)
+    first.cancel()
+    assert await second == b"none"
+    assert node.machine.gate.cancelled() != is_ending
+
+
+@simulated(1, machine=Scripted)
+async def test_a_coroutine_that_the_program_cancels_fails_its_query(
+    cluster: SimulatedCluster[Scripted],
+) -> None:
+    node = await cluster.leader()
+    call = asyncio.create_task(node.raft.query(b"wait"))
+    await asyncio.sleep(1)
+    assert node.machine.gate is not None
+    node.machine.gate.cancel()
+    with pytest.raises(QueryFailed, match="was cancelled"):
+        await call
 
 
 @pytest.mark.real

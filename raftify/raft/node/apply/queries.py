@@ -1,0 +1,118 @@
+"""The two adapters with which the `query` of a state machine answers a batch of queries.
+
+`ReadBatcher` calls one function for all queries, an `AnswerQueries`. `machine_queries` returns this
+function for a state machine. `ServiceHost` has the third one, for a `Service`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import inspect
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+from raftify.concurrency.tasks import BackgroundTasks
+from raftify.errors import QueryFailed
+from raftify.raft.node.apply.runner import StateMachineRunner
+
+#: Maximum number of queries that are passed to the state machine's thread together.
+_MAX_QUERIES: Final = 1024
+#: Seconds for which a slow coroutine can keep the responses of the other queries in memory.
+_CLEANUP_SECONDS: Final = 0.1
+
+#: The future of the response, and the data of the query.
+Query = tuple[asyncio.Future[bytes], bytes]
+#: Starts the first queries of the list or all of them, and resolves their futures now or later.
+#:
+#: - It is called again until it has removed all queries from the list.
+#: - A query that is still in the list may be moved to the next leader; see `fail_waiting`.
+#: - Each future can be done at any time, because its caller has gone or its deadline has passed.
+#: - An exception of the function fails all queries of the batch that have no result.
+AnswerQueries = Callable[[list[Query]], Awaitable[None]]
+
+
+def machine_queries(runner: StateMachineRunner, background: BackgroundTasks) -> AnswerQueries:
+    """Return the function that answers queries with the state machine's `query`."""
+    if inspect.iscoroutinefunction(runner.state_machine.query):
+        return _CoroutineQueries(runner, background).answer
+    return partial(_answer_on_thread, runner)
+
+
+async def _answer_on_thread(runner: StateMachineRunner, queries: list[Query]) -> None:
+    """Answer the first queries with a plain `query`. They share one switch to its thread."""
+    pending = [query for query in queries[:_MAX_QUERIES] if not query[0].done()]
+    results: list[bytes | QueryFailed] = []
+    try:
+        await runner.query_some([data for _, data in pending], results)
+    finally:  # the earlier results are also delivered if a slow query exceeds the deadline
+        for (future, _), result in zip(pending, results, strict=False):
+            if future.done():
+                continue
+            if isinstance(result, bytes):
+                future.set_result(result)
+            else:
+                future.set_exception(result)
+    queries[:_MAX_QUERIES] = pending[len(results) :]
+
+
+class _CoroutineQueries:
+    """Answers queries with a `query` that is a coroutine function.
+
+    A task for each query would cost more than the rest of the read. So one task runs the queries in
+    sequence, and it first creates a spare task. The event loop starts the spare task only when the
+    first task waits or has ended. The spare task then does the same with the remaining queries.
+    So a batch needs two tasks if no query waits, and one task for each query if all of them wait.
+    """
+
+    def __init__(self, runner: StateMachineRunner, background: BackgroundTasks) -> None:
+        self._runner = runner
+        self._background = background
+        #: A task serves several callers, so it must not inherit the context variables of one.
+        self._variables = contextvars.copy_context()
+
+    async def answer(self, queries: list[Query]) -> None:
+        """See `AnswerQueries`. The queries stay in the list while they wait for `apply`."""
+        self._start_task(deque(queries))
+        while queries:
+            last, _ = queries[-1]  # it usually ends last, so the others need no callback
+            await asyncio.wait([last], timeout=_CLEANUP_SECONDS)
+            queries[:] = [query for query in queries if not query[0].done()]
+
+    def _start_task(self, remaining: deque[Query]) -> None:
+        task = asyncio.create_task(self._run(remaining), context=self._variables.copy())
+        self._background.add(task)
+
+    async def _run(self, remaining: deque[Query]) -> None:
+        """Run queries until none remains, or until the future of the running one ends early."""
+        task = asyncio.current_task()
+        assert task is not None
+
+        def interrupt(_future: object) -> None:
+            task.cancel()
+
+        if len(remaining) > 1:
+            self._start_task(remaining)
+        while remaining:
+            future, data = remaining.popleft()
+            if future.done():
+                continue
+            future.add_done_callback(interrupt)
+            result: bytes | Exception
+            try:
+                result = await self._runner.query(data)
+            except Exception as error:  # noqa: BLE001 - passed to the caller
+                result = error
+            except asyncio.CancelledError:
+                if task.cancelling():
+                    raise
+                result = QueryFailed("the query was cancelled")  # by the program's code
+            if future.done():
+                return  # `interrupt` may still be scheduled, and must not hit another query
+            future.remove_done_callback(interrupt)
+            if isinstance(result, bytes):
+                future.set_result(result)
+            else:
+                future.set_exception(result)
