@@ -179,14 +179,18 @@ class Observations:
                 self._commits.popleft()
         for event in result.events:
             # A node that was down sees an event late.
-            key, seen = (event.kind, event.number), (now - event.seconds, short_line(event.text))
+            key = event.kind, event.number
+            seen = now - event.seconds, short_line(event.text)
             self._events[key] = min(seen, self._events.get(key, seen))
         self._events = dict(sorted(self._events.items(), key=lambda e: e[1])[-_MAX_EVENTS:])
 
     def forget_responses(self) -> None:
         """Keep only the members and the events, after a pause of the observation."""
-        self._results, self._commits, self._starts = {}, deque(), None
-        self._asked, self._failed = {}, {}
+        self._results = {}
+        self._commits = deque()
+        self._starts = None
+        self._asked = {}
+        self._failed = {}
 
     def all_reports(self) -> list[NodeReport]:
         """Return the latest reports, also those of non-members and of other clusters."""
@@ -313,7 +317,8 @@ class Observations:
 
     def _with_ages(self, problems: list[Problem], now: float) -> list[Problem]:
         """Return the problems with the time since their start, and with printable texts."""
-        earlier, self._starts = self._starts, {}
+        earlier = self._starts
+        self._starts = {}
         aged = []
         for problem in problems:
             key = problem.kind, problem.name, problem.node_id

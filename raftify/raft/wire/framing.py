@@ -279,7 +279,8 @@ def check_nested_sizes(
         max_other_fields: maximum number of other fields in each submessage.
     """
     view = memoryview(data)
-    position, end, inner_left = 0, len(view), max_count
+    position, end = 0, len(view)
+    inner_left = max_count
     while position < end:
         tag, value_start = _read_varint(view, position)
         position = _field_end(view, tag, value_start)

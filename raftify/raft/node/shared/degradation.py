@@ -54,8 +54,11 @@ class ClusterHealth:
         self._found: dict[tuple[int | None, ProblemKind], tuple[int, float]] = {}
 
     def update(self, members: Mapping[int, MemberHealth], known: Membership, now: float) -> None:
-        before, self._found, self.degraded = self._found, {}, {}
-        self.members, self._suspects = members, set()
+        before = self._found
+        self._found = {}
+        self.degraded = {}
+        self.members = members
+        self._suspects = set()
         for found in degradations(members, known):
             assert found.node_id is not None
             if found.kind in SLOW_LEADER:
@@ -140,7 +143,8 @@ def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterato
         limit = _ROUND_TRIP + _FACTOR * best + _ITERATIONS * delays
         if link.slow_round_trip_seconds > limit:
             bad[pair] = _describe(link, best)
-    voters, blamed = set(known.peers).difference(known.conf_state.learners), set[int]()
+    voters = set(known.peers).difference(known.conf_state.learners)
+    blamed = set[int]()
     for node_id in sorted(known.peers) if bad else ():
         own = [pair for pair in links if node_id in pair and set(pair) - {node_id} <= voters]
         found = [bad[pair] for pair in own if pair in bad]
@@ -161,7 +165,8 @@ def _best_round_trip(links: Mapping[tuple[int, int], LinkHealth], known: Members
 
     If no site has a majority, each voter would be slow in comparison with a link inside a site.
     """
-    learners, times = set(known.conf_state.learners), dict[int, list[float]]()
+    learners = set(known.conf_state.learners)
+    times = dict[int, list[float]]()
     for pair in [pair for pair in links if learners.isdisjoint(pair)] or links:
         for node_id in pair:
             times.setdefault(node_id, []).append(links[pair].slow_round_trip_seconds)

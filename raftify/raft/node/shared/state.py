@@ -121,7 +121,8 @@ class NodeState:
         #: Counters since the start, for the exporter.
         self.leader_changes = self.committed_as_leader = self.snapshot_failures = 0
         self.has_last_snapshot_failed = False
-        self.state_differences, self.last_backup_time = 0, 0.0
+        self.state_differences = 0
+        self.last_backup_time = 0.0
         self.running = RunningState.NEW
         #: The event loop that the node runs on; None before `run`.
         self.loop: asyncio.AbstractEventLoop | None = None

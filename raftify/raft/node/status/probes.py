@@ -90,13 +90,18 @@ class HealthProbes:
         self._interval = context.config.election_timeout
         self._links: dict[int, _Link] = {}
         #: `Probe.sent` counts from this time.
-        self._epoch, self._number = 0.0, 0
+        self._epoch = 0.0
+        self._number = 0
         self._last_tick: float | None = None
         #: The start of this round, its ticks, and the counters at its start.
-        self._start, self._ticks, self._cpu, self._bytes = 0.0, 0, 0.0, 0
+        self._start = 0.0
+        self._ticks = 0
+        self._cpu = 0.0
+        self._bytes = 0
         #: For each of the last rounds, the mean delay of its ticks and `MemberHealth.is_busy`.
         self._rounds: deque[tuple[float, bool]] = deque(maxlen=_LOOP_ROUNDS)
-        self._delays, self._index = 0.0, 0
+        self._delays = 0.0
+        self._index = 0
         self._is_bulk = False
 
     def on_delay(self, seconds: float) -> None:
@@ -109,21 +114,28 @@ class HealthProbes:
             self._epoch = self._start = self._last_tick = now
             self._cpu = self._cpu_clock()
         self._check_pause(now)
-        self._last_tick, self._ticks = now, self._ticks + 1
+        self._last_tick = now
+        self._ticks += 1
         if (seconds := now - self._start) < self._interval:
             return
         cpu, size = self._cpu_clock(), self._applied_bytes()
-        entries, self._index = self._state.committed - self._index, self._state.committed
+        entries = self._state.committed - self._index
+        self._index = self._state.committed
         is_busy = cpu - self._cpu > _BUSY_SHARE * seconds or entries > _BUSY_RATE * seconds
         self._rounds.append((self._delays / self._ticks, is_busy))
         self._is_bulk = size - self._bytes > _BULK_RATE * seconds
-        self._start, self._ticks, self._delays, self._cpu, self._bytes = now, 0, 0.0, cpu, size
+        self._start = now
+        self._ticks = 0
+        self._delays = 0.0
+        self._cpu = cpu
+        self._bytes = size
         self._exchange(now)
 
     def _check_pause(self, now: float) -> None:
         """After a pause of this process, both ends start again. Its links were not the cause."""
         if self._last_tick is not None and now - max(self._last_tick, self._epoch) > self._interval:
-            self._epoch, self._links = now, {}
+            self._epoch = now
+            self._links = {}
             self._context.activity.probing_since = None
 
     def _exchange(self, now: float) -> None:
@@ -141,7 +153,8 @@ class HealthProbes:
             # The member runs, but our probes do not reach it. They may wait behind a large packet.
             if each.round_trips and each.answered < oldest and now - each.received < self._interval:
                 each.round_trips.append(self._interval)
-        own, self._number = self._measure(now), self._number + 1
+        own = self._measure(now)
+        self._number += 1
         members = {
             i: each.probe.health for i, each in self._links.items() if each.received > oldest
         }
@@ -163,7 +176,8 @@ class HealthProbes:
         is_awaited = state.committed > state.applied or self._runner.waiting_reads
         is_stuck_leader = state.is_leader and seconds > STUCK_SECONDS
         is_blocking = is_awaited and (name not in _LONG_CALLS or is_stuck_leader)
-        has_applied, self._committed = state.applied >= self._committed, state.committed
+        has_applied = state.applied >= self._committed
+        self._committed = state.committed
         delay, is_busy = median_low(self._rounds)
         oldest = now - _LINK_ROUNDS * self._interval
         return MemberHealth(
@@ -201,7 +215,9 @@ class HealthProbes:
             return  # it answers no new probe, or one from before `_epoch`
         round_trip = max(round_trip, 0)
         is_outage = link.has_gap or now - link.answered > _LATE_ROUNDS * self._interval
-        link.echo, link.answered, link.has_gap = probe.echo, now, False
+        link.echo = probe.echo
+        link.answered = now
+        link.has_gap = False
         link.clock = probe.wall_clock + round_trip / 2 - self._context.wall_clock()
         self._context.activity.record_answer(node_id)
         link.last.append(round_trip)

@@ -101,7 +101,8 @@ class HealthMonitor:
         #: When this node first expected a contact with each member.
         self._known_since: dict[int, float] = {}
         #: The last delay of the event loop in seconds, and when it ended.
-        self._delay, self._delay_end = 0.0, float("-inf")
+        self._delay = 0.0
+        self._delay_end = float("-inf")
         self._logged_delay = 0.0
         self._reports: dict[_Key, _Report] = {}
         #: The start of the last call of the state machine whose stack was logged.
@@ -162,7 +163,8 @@ class HealthMonitor:
         is_degraded = self._health.is_degraded(state.node_id, ProblemKind.STATE_MACHINE)
         if now - call.start <= (_CHECK_INTERVAL if is_degraded else STUCK_SECONDS):
             return
-        self._logged_call, what = call.start, f"`{call.name}`"
+        self._logged_call = call.start
+        what = f"`{call.name}`"
         if call.name == "apply":
             what += f" of entry {max(self._runner.state_machine.entry_index, state.applied + 1)}"
         elif (query := call.query) is not None:
