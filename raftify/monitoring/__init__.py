@@ -5,5 +5,6 @@ This code presents the reports of nodes. A node creates its report in `raft/node
 
 from typing import Final
 
-#: Seconds. With the intervals of polls and messages, a page shows a frozen node within a second.
+#: Seconds after which the console shows a node as not answering. Together with the intervals of
+#: the polls and of the messages to a page, the page shows a frozen node within a second.
 ANSWER_TIMEOUT: Final = 0.5

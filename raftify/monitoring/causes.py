@@ -1,4 +1,23 @@
-"""Reduces the problems of a cluster to one for each fault, with the members' measurements."""
+"""Reduces the problems of a cluster to one for each fault. It does no I/O.
+
+One fault has many symptoms, and an operator who reads all of them looks in the wrong place.
+`cluster_status.py` finds the symptoms. The members know the causes, because they compare their
+disks, event loops, state machines and links (`NodeReport.degraded`). `with_causes` adds these
+degradations to the problems, and removes the symptoms that they explain.
+
+Example: node 3 has a slow disk. So it is behind the leader, and its state machine waits. The result
+has only the problem "node 3 has a slow disk". If the slow disk is that of leader 1 instead, "node 3
+is behind" remains, because the disk of the leader does not delay its messages.
+
+`with_causes` also adds the links that are degraded or cut, unless another problem explains them,
+and the wrong clocks. If all members are slow, no member is degraded, so it adds a warning for that.
+
+Invariants:
+
+- A member has at most one cause: the first of its degradations in the order of `_KINDS`.
+- A warning explains no lagging or missing member, so a distant member that is behind is shown.
+- The result begins with a missing leader, and ends with the warnings.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +38,14 @@ _KINDS: Final = (
     ProblemKind.STATE_MACHINE,
     ProblemKind.NETWORK,
 )
-#: These also delay the messages of a leader, and the responses to this machine.
+#: These degradations also delay the member's messages: its responses to the caller of the status
+#: and, if it leads, its messages to the followers.
 _DELAYS_MESSAGES: Final = (ProblemKind.EVENT_LOOP, ProblemKind.NETWORK)
+#: The symptoms of a member that does not keep up with the leader.
 _LAGGING: Final = (ProblemKind.BEHIND, ProblemKind.NO_CONTACT)
+#: The problems of a member that may be down. Its links then need no further line.
 _ABSENT: Final = (ProblemKind.NO_ANSWER, ProblemKind.NO_LEADER, ProblemKind.NOT_RUNNING)
-#: Seconds above which even the best member or link is slow.
+#: The whole cluster is slow if its best event loop, disk or link needs more than these seconds.
 _SLOW: Final = 0.25
 
 #: Degradations of single members, by member and kind.
@@ -49,10 +71,12 @@ def with_causes(
             return i in serious or serious.get(leader_id) in _DELAYS_MESSAGES
         if kind in (ProblemKind.NO_ANSWER, ProblemKind.UNREACHABLE):
             return serious.get(i) in _DELAYS_MESSAGES
-        # A disk can stop the state machine. A late event loop explains no call of ten seconds.
+        # The member's own problem repeats its degradation, or follows from its slow disk. A late
+        # event loop does not explain a write or a call that has hung for ten seconds.
         return (i, kind) in views and serious.get(i) in (kind, ProblemKind.DISK)
 
     rest = [problem for problem in problems if not is_explained(problem)]
+    # The members that have a line already, which also explains their bad links.
     named = {problem.node_id for problem in rest if problem.kind in _ABSENT}
     named |= {i for i, kind in views if kind is ProblemKind.NETWORK}
     of_links: dict[frozenset[int], Problem] = {}
@@ -69,7 +93,11 @@ def with_causes(
 
 
 def _merged_views(reports: Mapping[int, NodeReport], known: Membership) -> _Views:
-    """Return the degradations of single members, by member and kind."""
+    """Return the degradations of single members that any report names, by member and kind.
+
+    If several reports name the same one, a serious one has priority over a warning, and then the
+    oldest one.
+    """
     found = [
         problem
         for report in reports.values()
@@ -81,6 +109,7 @@ def _merged_views(reports: Mapping[int, NodeReport], known: Membership) -> _View
 
 
 def _causes_of_members(views: _Views, problems: list[Problem]) -> dict[int | None, Problem]:
+    """Return the one degradation of each member that can cause its other degradations."""
     causes: dict[int | None, Problem] = {}
     for kind in _KINDS:
         causes = {i: problem for (i, each), problem in views.items() if each is kind} | causes
@@ -110,6 +139,7 @@ def _bad_link(
 
 
 def _cut_links(links: Links, known: Membership) -> Iterator[tuple[frozenset[int], Problem]]:
+    """Yield a warning for each cut link. A cluster with a leader can work without that link."""
     for ends, link in links.items():
         if link.cut_seconds:
             names = " and ".join(label_of(known, node_id) for node_id in sorted(ends))

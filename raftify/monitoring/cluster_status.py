@@ -1,4 +1,29 @@
-"""Derives the status of a cluster from the responses of its nodes. It does no I/O."""
+"""Derives the status of a cluster from the responses of its nodes. It does no I/O.
+
+An operator needs the status most when there is no leader, so no node can compute it. The caller
+asks each node for its `NodeReport` (`poller.py`), and `Observations` keeps the latest report or
+error of each address. `Observations.status` returns a row for each member, whether there is a
+leader, and the problems. `causes.py` then reduces the problems to one for each fault.
+
+The *seeds* are the addresses that the user has given. They select the cluster, and the newest
+membership in its reports names the further addresses.
+
+The caller's own network can be the fault. Example: the calls to node 3 fail from time 10 on. At
+time 11, the leader reports a message of node 3 that is 0.1 s old. So node 3 still runs (it *is
+heard*), and the problem is "this machine cannot reach node 3". If the last message were from time
+9.9, the problem would be "node 3 does not answer". Such a decision can need a second poll, so
+`is_complete` tells the poller when the first status is reliable.
+
+A member is behind if it lacks an entry that the leader had committed about a second ago.
+
+Invariants:
+
+- A node of another cluster never counts as a member, even at the address of one.
+- `has_leader` is False only if the reports prove it. Without a proof it is None.
+- The cluster is healthy if all problems are warnings.
+- A problem keeps its start from one status to the next.
+- Texts from nodes are not trusted. The status has them only as printable lines of a limited length.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +47,7 @@ from raftify.raft.wire.report import NodeReport, RunningState, has_problem
 #: A limit in entries would be too high for an idle cluster, or too low for a busy one.
 _MAX_LAG_SECONDS: Final = 1.0
 _CERTIFICATE_WARNING_DAYS: Final = 14
-#: Typical limit of the time between the failure of a leader and the next election.
+#: Seconds that typically suffice from the failure of a leader to the next election.
 _ELECTION_SECONDS: Final = 10.0
 _MAX_EVENTS: Final = 50
 #: The values of `NodeReport.security`, the weakest first.
@@ -34,7 +59,7 @@ _NO_RESPONSE: Final = PeerUnreachable("no response yet")
 
 @dataclass(slots=True)
 class MemberStatus:
-    """One row of the table; see docs/reference/cli.md. None: the value is unknown."""
+    """One row of the table of members; see docs/reference/cli.md. An unknown value is None."""
 
     node_id: int
     address: str
@@ -81,7 +106,7 @@ class ClusterStatus:
     """The state of a cluster. `jobs` is None unless the leader answers.
 
     `has_leader` is True if the leader answers, or if a member that answers receives its messages.
-    It is False if so many voters have no leader that the others are no majority, also during an
+    It is False if so many voters have no leader that the rest is no majority, also during an
     election. Otherwise it is None: unknown. `leader_id` is 0 unless it is True.
 
     `security` is the weakest `NodeReport.security` of the members that answer.
@@ -109,6 +134,7 @@ class Observations:
     seeds: Sequence[str]
     #: Nodes with another `Config.cluster_id` belong to another cluster. Empty: any.
     cluster_id: str = ""
+    #: Another number of voters is a problem. None: any number is accepted.
     expected_voters: int | None = None
     #: The report with the newest membership. It remains when its node stops.
     _newest: NodeReport | None = None
@@ -117,9 +143,13 @@ class Observations:
     #: By address: when the call for its report began, and since when all calls have failed.
     _asked: dict[str, float] = field(default_factory=dict)
     _failed: dict[str, float] = field(default_factory=dict)
-    #: Times and commit indexes of the leader. The first is the one that members must have applied.
+    #: The times and commit indexes of the leader's recent reports. The first pair is about
+    #: `_max_lag` old, and the members must have applied its index.
     _commits: deque[tuple[float, int]] = field(default_factory=deque)
+    #: The start of each problem of the previous status, or None for an unknown start. The attribute
+    #: is None before the first status.
     _starts: dict[tuple[ProblemKind, str, int | None], float | None] | None = None
+    #: The time and the text of each event, by its kind and its term or log index.
     _events: dict[tuple[str, int], tuple[float, str]] = field(default_factory=dict)
 
     @property
@@ -154,7 +184,7 @@ class Observations:
             self._use_report(address)
 
     def _choose_cluster(self) -> NodeReport | None:
-        """Return a report of the cluster with the most seeds, then of that with the first seed."""
+        """Return a report of the cluster with the most seeds. The first seed breaks a tie."""
         reports = [
             r
             for r in map(self._result_at, self.seeds)
@@ -166,6 +196,7 @@ class Observations:
         return self.cluster_id in ("", report.cluster_id)
 
     def _use_report(self, address: str) -> None:
+        """Take the membership, the commit index and the events from the report of `address`."""
         result = self._report_at(address)
         if result is None or not result.membership.peers:
             return
@@ -178,7 +209,7 @@ class Observations:
             while len(self._commits) > 1 and self._commits[1][0] <= now - self._max_lag():
                 self._commits.popleft()
         for event in result.events:
-            # A node that was down sees an event late.
+            # Keep the earliest time, because a node that was down sees an event late.
             key = event.kind, event.number
             seen = now - event.seconds, short_line(event.text)
             self._events[key] = min(seen, self._events.get(key, seen))
@@ -208,6 +239,7 @@ class Observations:
         return self._results[address][1] if address in self._results else _NO_RESPONSE
 
     def _report_at(self, address: str) -> NodeReport | None:
+        """Return the report of `address`, unless its call failed or it is of another cluster."""
         result = self._result_at(address)
         if isinstance(result, RaftifyError) or self._newest is None:
             return None
@@ -234,6 +266,7 @@ class Observations:
         return i if i not in reports and self._is_heard(i, probes=False) else 0
 
     def _has_leader(self) -> bool | None:
+        """Return the value of `ClusterStatus.has_leader`."""
         if self._leader_id():
             return True
         reports, conf = self.reports(), self._membership.conf_state
@@ -244,9 +277,14 @@ class Observations:
         return False if any(2 * len(v - without) <= len(v) for v in halves) else None
 
     def _recent_contacts(self, node_id: int, *, probes: bool = True) -> Iterator[float]:
-        """Yield the earliest time of each recent message of `node_id` that a member has.
+        """Yield the times of the recent messages from `node_id` that the reports name.
 
-        Probes do not wait for a slow disk, but they do not show that their sender leads.
+        A report has only ages, and was created at some moment of its call. So each time is the
+        earliest possible one.
+
+        Args:
+            probes: count health probes, too. They also arrive from a member whose disk is slow, but
+                they do not show that their sender leads.
         """
         for address, asked in self._asked.items():
             if (report := self._report_at(address)) is None:
@@ -258,9 +296,9 @@ class Observations:
                     yield asked - age
 
     def _is_heard(self, node_id: int, *, probes: bool = True) -> bool:
-        """Return True if a member has sent messages to another one since it does not answer here.
+        """Return True if a member has sent a message after the calls to it began to fail.
 
-        A recent message is not sufficient: the member may have stopped a moment ago.
+        A recent message from before is no proof: the member may have stopped a moment ago.
         """
         peer = self._membership.peers.get(node_id)
         failed = self._failed.get(peer.address) if peer else None
@@ -279,12 +317,13 @@ class Observations:
             probes = all(report.leader_id != i for report in reports.values())
             if [*self._recent_contacts(i, probes=probes)] and not self._is_heard(i, probes=probes):
                 return False  # the next reports show whether it has stopped
+        # A member that seems to be behind gets `_max_lag` to apply the entries.
         if self.leader() is None or not any(map(self._is_behind, reports.values())):
             return True
         return now - self._commits[0][0] >= self._max_lag()
 
     def _max_lag(self) -> float:
-        """Return the seconds that a member has for an entry. It may wait for two usual flushes."""
+        """Return the seconds in which a member must apply an entry, including two usual flushes."""
         flushes = [report.health.disk_seconds or 0 for report in self.reports().values()]
         return _MAX_LAG_SECONDS + 2 * median_low(flushes or [0])
 
@@ -316,7 +355,10 @@ class Observations:
         )
 
     def _with_ages(self, problems: list[Problem], now: float) -> list[Problem]:
-        """Return the problems with the time since their start, and with printable texts."""
+        """Return the problems with the time since their start, and with printable texts.
+
+        A problem without a known age began now, if the previous status did not have it.
+        """
         earlier = self._starts
         self._starts = {}
         aged = []
@@ -344,6 +386,7 @@ class Observations:
         reports: dict[int, NodeReport],
         leader: NodeReport | None,
     ) -> MemberStatus:
+        """Return the row of one member."""
         row = MemberStatus(node_id, short_line(peer.address), short_line(peer.name))
         report = reports.get(node_id)
         witnesses = [leader] if leader and report else reports.values()
@@ -428,7 +471,10 @@ class Observations:
                 yield Problem(ProblemKind.JOINING, text)
 
     def _is_emptied(self, node_id: int) -> bool:
-        """For a member without a report: return True if a new node answers at its address."""
+        """For a member without a report: return True if a new node answers at its address.
+
+        The machine has then started with an empty data directory.
+        """
         return self._report_at(self._membership.address_of(node_id)) is not None
 
     def _absence(self, node_id: int, seconds: float | None) -> Problem:
@@ -453,7 +499,8 @@ class Observations:
         elif isinstance(result, CertificateRejected):
             text = "and this machine have different secrets or certificates: compare them"
         elif self._leader_id() and not self.leader():
-            # Its link to the members that answer can be cut.
+            # The leader does not answer either. The member may follow it, and only have no link to
+            # the members that answer.
             text = "does not answer, and can still run: ask from a machine that reaches the leader"
             seconds = None
         else:
@@ -471,6 +518,7 @@ class Observations:
         return is_probed and node_id in leader.last_probe_seconds
 
     def _missing_leader(self, reports: dict[int, NodeReport]) -> Problem:
+        """Return why no leader is known: the last leader is absent, or no member has one."""
         latest = max(reports.values(), key=lambda report: (report.term, report.leader_id))
         i = latest.leader_id
         if i in self._membership.peers and i not in reports:
@@ -491,6 +539,7 @@ class Observations:
         return Problem(ProblemKind.NO_LEADER, text, seconds=seconds)
 
     def _no_member(self) -> Problem:
+        """Return the problem for a status without the report of any member."""
         results = [*map(self._result_at, self.seeds)]
         rejected = [result for result in results if isinstance(result, CertificateRejected)]
         if rejected and not any(isinstance(result, NodeReport) for result in results):
@@ -522,7 +571,10 @@ class Observations:
         return min(ages, default=0) + _ELECTION_SECONDS
 
     def _link_problems(self, reports: dict[int, NodeReport], links: Links) -> Iterator[Problem]:
-        """Yield one problem for each broken link. Both ends report it, and blame the other one."""
+        """Yield the members that run, but have no contact with the leader or with other voters.
+
+        Both ends of a broken link report that the other end is silent. This is one problem here.
+        """
         if leader_id := self._leader_id():
             for i, report in sorted(reports.items()):
                 # A member that starts, or whose disk hangs, sends no responses either.
@@ -561,7 +613,8 @@ class Observations:
         if leader is None:
             return report.leader_id != self._leader_id()
         follows = (report.leader_id, report.term) == (leader.node_id, leader.term)
-        # The leader updates its problems only once a second.
+        # The leader updates its problems only once a second, so its problem with a silent member
+        # can have ended. The time of the last contact is always current.
         contact = leader.last_contact_seconds.get(report.node_id)
         is_silent = contact is None or contact > leader.election_timeout
         is_reported = any(
@@ -571,6 +624,7 @@ class Observations:
         return not follows or (is_silent and is_reported)
 
     def _replication_problems(self, leader: NodeReport) -> Iterator[Problem]:
+        """Yield a wrong number of voters, and the members that are behind without a known cause."""
         voters = len(self._membership.peers) - len(self._membership.conf_state.learners)
         if self.expected_voters not in (None, voters):
             text = f"the number of voters is {voters} instead of {self.expected_voters}"
@@ -608,11 +662,13 @@ def _own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
     if report.running_state is not RunningState.RUNNING:
         text = f"{node} is {report.running_state}: see its log"
         yield Problem(ProblemKind.NOT_RUNNING, text, node_id=i)
+    # The status derives these two kinds from all reports. `with_causes` adds the degradations.
     repeated = {ProblemKind.LEADER, ProblemKind.SILENT_MEMBER}
     repeated.update(() if report.is_leader else _DATA_PROBLEMS)
     for own in report.problems:
         if own.kind not in repeated and not own.is_degradation:
-            has_ended = own.kind is ProblemKind.EVENT_LOOP  # otherwise the node would not answer
+            # A node that answers has no blocked event loop anymore, so that is only a warning.
+            has_ended = own.kind is ProblemKind.EVENT_LOOP
             is_warning = has_ended or own.is_warning
             yield replace(own, text=f"{node}: {own.text}", is_warning=is_warning, node_id=i)
     if report.has_last_snapshot_failed:

@@ -1,4 +1,21 @@
-"""The web console: one static page, and a WebSocket that sends the status of the cluster."""
+"""The web console: one static page, and a WebSocket that sends the status of the cluster.
+
+The load on the cluster must not grow with the number of open pages. So one task runs one
+`ClusterPoller`, encodes the status ten times a second, and offers this message to all pages. A slow
+page skips messages, so no queue grows. Without an open page, the task polls once a minute. It then
+still knows the members when the given addresses no longer answer.
+
+The console has no login, and any web site in the operator's browser can send requests to it.
+Example: the site evil.example lets its name resolve to 127.0.0.1 (DNS rebinding), and opens the
+WebSocket. `caller_check` refuses this, because the header `Host` has an unknown name. It also
+refuses an `Origin` that differs from `Host`. `serve_http` uses this check for all its routes.
+
+Invariants:
+
+- The console changes nothing. A page that sends anything but the answers to pings is disconnected.
+- At most 32 pages are open.
+- The text of a problem of the kind `STATE_MACHINE` is not sent, because it can quote data.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +43,7 @@ _SEND_INTERVAL: Final = 0.1
 _HEARTBEAT: Final = 10.0
 #: Seconds between two polls while no page is open.
 _IDLE_INTERVAL: Final = 60.0
-#: Health checks on the same port need connections, too.
+#: The limit for open pages. It leaves connections for the health checks on the same port.
 _MAX_PAGES: Final = 32
 _FILES: Final = {
     "/": ("index.html", "text/html"),
@@ -91,7 +108,8 @@ def caller_check(allowed_hosts: Collection[str]) -> Callable[[web.Request], None
         # Browsers always send the header. The health checks of some load balancers do not.
         authority = request.headers.get("Host", "localhost").lower()
         try:
-            if (host := _host_of(authority)).rstrip(".") not in hosts:  # DNS rebinding needs a name
+            # Each IP address is allowed, because DNS rebinding needs a name.
+            if (host := _host_of(authority)).rstrip(".") not in hosts:
                 ipaddress.ip_address(host)
         except ValueError:
             raise web.HTTPForbidden(
@@ -125,6 +143,7 @@ class _Console:
         return web.Response(body=body, content_type=kind, charset="utf-8", headers=_HEADERS)
 
     async def live(self, request: web.Request) -> web.WebSocketResponse:
+        """Serve the WebSocket of one page until it is closed."""
         self._check(request)
         if len(self._pages) >= _MAX_PAGES:
             raise web.HTTPServiceUnavailable(text=f"{_MAX_PAGES} pages are open: close one")
@@ -161,6 +180,7 @@ class _Console:
             self._task = asyncio.create_task(self._publish())
 
     async def _publish(self) -> None:
+        """Poll the cluster and send its status while pages are open, and otherwise rarely."""
         while True:
             async with self._poller:
                 await self._poller.status()  # learn the members while the given addresses answer
@@ -182,6 +202,7 @@ class _Console:
 
 
 async def _message_of(poller: ClusterPoller) -> str:
+    """Return the JSON for `console.js`. The page draws its plots from the counters in `sample`."""
     status, observed = await poller.status(), poller.observations
     for position, problem in enumerate(status.problems):
         if problem.kind is ProblemKind.STATE_MACHINE:

@@ -38,7 +38,8 @@ async def serve_http(
     require_extra("http", "aiohttp", "the HTTP port")
     for module in ("aiohttp.web", "prometheus_client"):
         with suppress(ModuleNotFoundError):
-            await asyncio.to_thread(import_module, module)  # it would delay heartbeats
+            # On the event loop, these slow imports would delay the heartbeats of the node.
+            await asyncio.to_thread(import_module, module)
     from raftify.monitoring.routes import serve_port  # noqa: PLC0415 - optional
 
     async with serve_port(source, own, hosts, console=console):

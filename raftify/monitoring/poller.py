@@ -1,4 +1,14 @@
-"""ClusterPoller: asks all members of a cluster for their state, each one independently."""
+"""ClusterPoller: asks all members of a cluster for their reports, each one independently.
+
+A frozen node must not delay the news about the other nodes. So each address has one task, which
+calls its node every 0.2 s and records the report or the error in `Observations`. If a report names
+a further member, the poller starts a task for it. A task ends when its address is neither given by
+the user nor a member.
+
+Example: the user gives only the address of node 1. Its report names the nodes 2 and 3, so the
+poller asks them, too. The first call of `status` waits until `Observations.is_complete`, but at
+most three timeouts plus 2 s. Later calls return the latest state at once.
+"""
 
 from __future__ import annotations
 
@@ -51,13 +61,14 @@ class ClusterPoller:
 
     async def status(self) -> ClusterStatus:
         """Return the current status. Only the first call waits for responses."""
-        with suppress(TimeoutError):  # each response can name more members
+        # Each response can name more members, so the observation may never become complete.
+        with suppress(TimeoutError):
             async with asyncio.timeout(3 * self._timeout + 2):
                 await self._complete.wait()
         self._complete.set()
         for task in self._tasks.values():
             if task.done():
-                task.result()
+                task.result()  # raise the exception of a task that has failed
         return self.observations.status(asyncio.get_running_loop().time())
 
     def _start_tasks(self) -> None:

@@ -1,4 +1,14 @@
-"""Converts the state of nodes to Prometheus metrics at each scrape."""
+"""Converts the state of nodes to Prometheus metrics at each scrape.
+
+The node updates no object of prometheus_client, because these take a lock for each value. Instead,
+a scrape requests a `NodeReport` from the event loop of each node, and converts it on the thread of
+the scrape. A node measures its latencies only while it is registered or polled.
+
+A registry accepts each metric from only one collector. So all nodes of a registry share one
+`_Collector`, and their series differ by the label `address`. Example: a process exports two nodes,
+and the event loop of one is blocked. The scrape waits for 2 s. It returns all series of the healthy
+node, and for the blocked node only `running`, `has_leader`, `caught_up` and `is_leader`, all 0.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +28,8 @@ from raftify.raft.transport.interface import Health
 from raftify.raft.wire.problem import ProblemKind
 from raftify.raft.wire.report import NodeReport, has_problem
 
-#: The help text by name, without the prefix. The suffix determines the type.
+#: The help text of each metric, by its name without "raftify_". `_family` derives the type from the
+#: name.
 METRICS: Final = {
     "running": "1 if the node has started, has not stopped, and its event loop responds.",
     "has_leader": "1 if the node has contact with a leader, or leads a majority.",
@@ -74,7 +85,8 @@ METRICS: Final = {
     "snapshot_duration_seconds": "Taking and storing a snapshot.",
     "send_duration_seconds": "From queueing a batch of messages until gRPC has accepted it.",
 }
-#: These series begin at 0, because `rate` does not see the first value of a new one.
+#: The series of these errors exist from the start, with the value 0. Prometheus's `rate` does not
+#: count the first value of a new series, so it would miss the first errors.
 _USUAL_ERRORS: Final = ("DeadlineExceeded", "NoLeader", "Overloaded")
 #: The kinds that have a series in the metrics `problem` and `degraded`.
 _PROBLEMS: Final = (
@@ -166,6 +178,7 @@ def _family(name: str) -> Metric:
 
 
 def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
+    """Yield the samples of a running node."""
     conf = m.membership.conf_state
     values: dict[str, float] = {
         "running": 1,
@@ -222,8 +235,10 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
 
 
 def _of_member(m: NodeReport, node_id: int) -> Iterator[tuple[str, dict[str, str], float]]:
+    """Yield the name, further labels and the value of each sample about the member `node_id`."""
     if peer := m.peers.get(node_id):
-        # A new leader knows nothing of a member until it responds. It assumes its own log.
+        # A new leader has `matched` 0 until the member responds, which would show the whole log as
+        # the lag. Until then, use `next_idx`, which starts at the end of the leader's log.
         yield "peer_lag_entries", {}, max(m.committed - (peer.matched or peer.next_idx - 1), 0)
         leading, silence = m.leader_seconds or 0.0, peer.last_contact_seconds
         yield "peer_last_contact_seconds", {}, leading if silence is None else min(silence, leading)

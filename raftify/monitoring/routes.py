@@ -24,6 +24,7 @@ from raftify.raft.transport.interface import Health
 async def serve_port(
     node: NodeMonitor, address: Address, allowed_hosts: Collection[str], *, console: bool
 ) -> AsyncIterator[None]:
+    """Serve the health checks, the metrics and optionally the console inside the block."""
     hosts = [address.host, Address(node.address).host, *allowed_hosts]
     check = caller_check(hosts)
 
@@ -62,6 +63,7 @@ def _line(name: str, reason: str) -> str:
 
 
 def _metrics_handler(node: NodeMonitor, stack: AsyncExitStack) -> Handler:
+    """Return the handler of /metrics. Without prometheus_client, it responds with status 501."""
     try:
         require_extra("prometheus", "prometheus_client", "/metrics")
     except ConfigError as error:
@@ -69,7 +71,9 @@ def _metrics_handler(node: NodeMonitor, stack: AsyncExitStack) -> Handler:
     from raftify.monitoring.prometheus import own_registry  # noqa: PLC0415 - optional
 
     render = stack.enter_context(own_registry(node))
-    worker = ThreadPoolExecutor(1, "raftify-metrics")  # the node needs the default executor
+    # A scrape waits for the event loop, so it must run on a thread. Many scrapes must not occupy
+    # the threads of the default executor, which the node needs.
+    worker = ThreadPoolExecutor(1, "raftify-metrics")
     stack.callback(worker.shutdown, wait=False, cancel_futures=True)
 
     async def metrics(_request: web.Request) -> web.Response:

@@ -8,7 +8,8 @@ from raftify.raft.api.monitor import NodeMonitor
 
 def monitor_of(node: object) -> NodeMonitor:
     """Return the monitor of a `Raft`, a `Node` or a `Cluster`, or of its blocking form."""
-    # A blocking form would wait for the event loop, on which `serve_http` runs.
+    # Unwrap a blocking form first. Reading its attribute would wait for the event loop, and
+    # `serve_http` calls this function on that loop.
     monitor = getattr(getattr(node, "__wrapped__", node), "monitor", None)
     if not isinstance(monitor, NodeMonitor):
         raise ConfigError(f"pass a Raft, a Node or the result of `serve`, not {node!r:.60}")

@@ -5,7 +5,7 @@ const SILENCE_MS = 900;
 const RECONNECT_MS = 1000;
 const INDEXES = ["compacted_index", "applied", "committed", "last_index"];
 const TIMES = ["disk_seconds", "loop_seconds", "round_trip_seconds"];
-// An insecure cluster has a warning instead.
+// An insecure cluster has no entry here, because it is shown as a warning.
 const SECURITY = {
   loopback: "No secret. Only programs on the same machine can connect.",
   secret: "Encrypted, with a secret.",
@@ -87,6 +87,7 @@ function showStatus({ healthy, has_leader, leader_id, members, problems }, time)
     showSummary("healthy", "Healthy", `${leader} (node ${leader_id}) is the leader, and all members have caught up.`, items);
     return;
   }
+  // A member that only this server cannot reach is no problem of the cluster.
   const count = problems.filter(({ kind, is_warning }) => !is_warning && kind !== "unreachable").length;
   if (!has_leader) showSummary("problem", has_leader === null ? "No leader in reach" : "No leader", "", items);
   else if (count) showSummary("problem", `${count} problem${count > 1 ? "s" : ""}`, "", items);
@@ -129,7 +130,8 @@ function showMembers({ members, problems }) {
   });
 }
 
-// Adds a point each second. The counters of different leaders cannot be compared.
+// Adds a point to the plots each second, from the difference between two samples. A new term
+// causes a gap, because the counters of different leaders cannot be compared.
 function addSample(sample, time) {
   if (sample && sample.term === previous?.term) {
     const seconds = sample.time - previous.time;

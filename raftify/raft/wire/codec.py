@@ -1,7 +1,24 @@
-"""Conversion between the core's types and protobuf.
+"""Conversion between protobuf and the core's types, and between protobuf and errors.
 
-Each entry is encoded only once. `Entry.encoded` caches the bytes, which are used for the disk and
-for all peers. A decoded entry keeps the original bytes for the same reason.
+A leader writes each entry to its disk and sends it to each follower. Encoding it each time would be
+a large part of its work. So `Entry.encoded` caches the bytes, and a decoded entry keeps its
+original bytes. Messages contain their entries as such bytes (`RawMessage`).
+
+Even one protobuf object for each entry is slow. But the proposals in a batch usually have the same
+term and consecutive indexes, so their first bytes, the *headers*, are known in advance. Example:
+entry 300 of term 2 with the data `abc` is `10 02 18 ac 02 22`, the length `03`, and the data. The
+header of entry 301 differs only in the byte `ad`. `encode_entries` joins headers and data, and
+`decode_entries` compares the header and slices the data. All other entries go through protobuf.
+
+An error travels as the name of its class in `raftify.errors`, its text, and a few fields.
+
+Invariants:
+
+- The fast functions give the same bytes and the same entries as protobuf.
+- An entry must not change after it was encoded, because the cache would be wrong.
+- Invalid input raises MalformedMessage.
+- The name of an error selects only among the classes of `raftify.errors`.
+- The text of an exception that is no RaftifyError is not sent, because it can be confidential.
 """
 
 from __future__ import annotations
@@ -40,6 +57,7 @@ _MESSAGE_TYPES = tuple(MessageType)
 _EntryWire = epb.Entry
 _parse_entry = epb.Entry.FromString
 
+#: Each value of a byte as `bytes`, because a lookup is faster than creating the object.
 _BYTES: Final = [bytes([value]) for value in range(256)]
 #: The bit in a byte of a varint that says that more bytes follow.
 _MORE: Final = 128
@@ -145,7 +163,8 @@ def decode_entries(encoded: list[bytes]) -> list[Entry]:
     entries: list[Entry] = []
     for header in _headers(term, index, len(encoded)):
         item = encoded[len(entries)]
-        # The length of the data follows the header. Lengths of three bytes do not match.
+        # The length of the data follows the header, as a varint of one or two bytes. Compute the
+        # varint that this item must have. With 16 KiB of data or more, it does not match.
         start = len(header) + 1
         size = len(item) - start
         if size > _MORE:
@@ -162,7 +181,10 @@ def decode_entries(encoded: list[bytes]) -> list[Entry]:
 
 
 def _has_headers(term: int, index: int, count: int) -> bool:
-    """Return True if `_headers` is valid for these arguments, and faster than protobuf."""
+    """Return True if `_headers` is valid for these arguments, and faster than protobuf.
+
+    `_headers` needs an index of at least two bytes, and a term above 0, which protobuf would omit.
+    """
     return count >= _MIN_HEADERS and 0 < term <= NO_LIMIT and _MORE <= index <= NO_LIMIT - count
 
 
@@ -340,6 +362,7 @@ def conf_change_from_wire(wire: epb.ConfChangeV2) -> ConfChangeV2:
 
 
 def _with_subclasses(root: type[RaftifyError]) -> Iterator[type[RaftifyError]]:
+    """Yield `root` and its subclasses in the same module, but none that a program has defined."""
     yield root
     for child in root.__subclasses__():
         if child.__module__ == root.__module__:

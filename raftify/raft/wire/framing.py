@@ -1,12 +1,27 @@
 """Byte formats between nodes: batches of messages and snapshot chunks, both with checksums.
 
-TCP's checksum misses about one of 10,000 damaged segments, and memory or network cards can flip
-bits outside of its range. Without an own checksum, a damaged batch that can still be decoded would
-be processed.
+Protobuf alone leaves three problems:
 
-The size checks count the fields of a message before it is parsed. An empty submessage takes 2 bytes
-on the network, but 70 bytes in memory and microseconds to process, so 64 MB of them would take
-gigabytes and a minute.
+- Damage. TCP's checksum misses about one of 10,000 damaged segments, and memory or network cards
+  can flip bits outside of its range. A damaged batch that can still be decoded would be processed.
+  So each batch and each snapshot chunk has a CRC-32.
+- Large entries. Each entry must reach all members, even if it exceeds the receiver's limit for a
+  gRPC message. Example: a batch of 4.5 MiB goes to a node that accepts 4 MiB. `split` cuts it into
+  five fragments of at most 1 MiB, and the receiver's `Reassembler` joins them.
+- Hostile input. An empty submessage takes 2 bytes on the network, but 70 bytes in memory and
+  microseconds to process, so 64 MB of them would take gigabytes and a minute. The `check_`
+  functions at the end count the fields of a message before it is parsed.
+
+These functions read protobuf's encoding directly. A field begins with a *tag*, a varint with the
+value `field number << 3 | wire type`. The wire types are 0 (varint), 1 (8 bytes), 2 (a length, and
+that many bytes) and 5 (4 bytes).
+
+Invariants:
+
+- A batch is parsed only after its checksum was verified. The checksum covers the joined batch, so
+  it also detects a missing fragment.
+- `message_size` is never less than the encoded size of a message.
+- Invalid input raises MalformedMessage.
 """
 
 from __future__ import annotations
@@ -59,6 +74,7 @@ _FRAGMENT: Final = "fragment of a message batch"
 #: The tag of MessageBatch.piece. All fragments start with it, and complete batches do not.
 _FRAGMENT_TAG: Final = bytes([pb.MessageBatch.PIECE_FIELD_NUMBER << 3 | 2])
 
+#: The smallest field has a tag and one more byte. So short data needs no count of its fields.
 _MIN_FIELD_BYTES: Final = 2
 
 
@@ -68,8 +84,9 @@ _MIN_FIELD_BYTES: Final = 2
 def message_size(message: Message) -> int:
     """Return an upper bound for the encoded size in bytes. Encodes the entries of the message.
 
-    The overhead of short entries is exact. The core limits messages by the size of their entries,
-    so a bound that is too high would make the sender drop such a message on every attempt.
+    The overhead of short entries is exact. The core limits a message by the size of its entries. If
+    the bound for many short entries were much too high, the message would seem too large for
+    the receiver, and the sender would drop it on every attempt.
     """
     size = _FIXED_BYTES + len(message.context)
     for encoded in codec.encode_entries(message.entries):
@@ -82,7 +99,7 @@ def message_size(message: Message) -> int:
         size += len(message.snapshot.data) + _FIXED_BYTES
         conf = message.snapshot.metadata.conf_state
         ids = (conf.voters, conf.learners, conf.voters_outgoing, conf.learners_next)
-        size += 10 * sum(map(len, ids))
+        size += 10 * sum(map(len, ids))  # a varint has at most 10 bytes
     return size
 
 
@@ -165,7 +182,10 @@ class Reassembler:
         self._bytes = 0
 
     def add(self, packed: bytes, *, allowed: bool) -> bytes | None:
-        """Return a complete batch, or None if more fragments are needed.
+        """Take a batch or a fragment. Return a complete batch, or None if fragments are missing.
+
+        Args:
+            allowed: the sender may send fragments. Only members may, because fragments use memory.
 
         Raises:
             MalformedMessage: a fragment is invalid or not `allowed`, the batch is too large, or a
@@ -251,6 +271,7 @@ def check_all_fields(data: bytes, max_fields: int, descriptor: Any) -> None:
             if field and field.message_type:
                 _, start = _read_varint(view, value_start)
                 pending.append((view[start:position], field.message_type))
+            # A packed field is a list of numbers without tags. Each of its bytes can be one number.
             max_fields -= position - value_start if field and field.is_packed else 1
             if max_fields < 0:
                 raise MalformedMessage("a request with too many fields")
@@ -305,15 +326,17 @@ def check_nested_sizes(
 
 
 def _count_fields(data: memoryview, left: int, what: str, within: int) -> int:
-    """Return `left` minus the number of fields in `data`."""
+    """Return `left` minus the number of fields in `data`. Raise if there are more than `left`."""
     position, end = 0, len(data)
     while position < end:
         if left == 0:
             raise MalformedMessage(f"{what} with too many fields")
         left -= 1
+        # The mask selects the bit for a longer varint, and the wire type.
         has_short_tag = not within and data[position] & 0x87 == 2 and position + 1 < end
         if has_short_tag and data[position + 1] < 0x80:
-            position += 2 + data[position + 1]  # a small proposal, without a call of a function
+            # Optimized for small proposals: the tag and the length have one byte each.
+            position += 2 + data[position + 1]
             continue
         tag, value_start = _read_varint(data, position)
         position = _field_end(data, tag, value_start)

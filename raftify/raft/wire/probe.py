@@ -1,6 +1,10 @@
-"""The probe that each member sends regularly to each other one (decision 43).
+"""The bytes of the health probe that each member sends to each other one (decision 43).
 
-It is the context of a heartbeat response without a term. The core never sends or receives one.
+A probe travels on the stream of Raft messages, so it measures the link that Raft uses. It is the
+context of a heartbeat response with term 0. The core never sends such a message, and the node takes
+it out before the core sees it. `raft/node/status/probes.py` explains the measurements.
+
+The context is `_HEADER`, followed by one `_LINK` for each link of the sender.
 """
 
 from __future__ import annotations
@@ -14,21 +18,27 @@ from raftify.core.types import Message, MessageType
 from raftify.errors import MalformedMessage
 from raftify.raft.wire.report import LinkHealth, MemberHealth
 
+#: The first five fields of `Probe`, the values of `MemberHealth`, and the number of links.
 _HEADER: Final = Struct("<Q6d?d??qH")
+#: The id of the member at the other end, and the fields of `LinkHealth`.
 _LINK: Final = Struct("<Q3dI")
+#: Stands for a `disk_seconds` of None.
 _UNKNOWN: Final = -1.0
+#: The largest valid time in seconds, about 3,000 years.
 _LIMIT: Final = 1e11
 
 
 class Probe(NamedTuple):
-    """Times are seconds. The receiver computes the round trip as NTP does (RFC 5905, section 8).
+    """One health probe. Times are seconds.
+
+    The receiver computes the round trip as NTP does (RFC 5905, section 8).
 
     Attributes:
         number: counts the sender's rounds, so that the receiver notices a loss.
-        sent: on the sender's monotonic clock, since its start or its last long pause.
+        sent: the time since the sender's start or its last long pause, on its monotonic clock.
         wall_clock: the sender's Unix time.
         echo: `sent` of the receiver's last probe that has arrived, or -1.
-        held: since that one has arrived.
+        held: the time from the arrival of the probe `echo` until this probe was sent.
     """
 
     number: int
@@ -51,14 +61,19 @@ def encode_probe(probe: Probe, from_id: int, to: int) -> Message:
     data = _HEADER.pack(*probe[:5], *own, *flags, health.priority, len(health.links))
     for node_id, link in health.links.items():
         times = link.round_trip_seconds, link.slow_round_trip_seconds, link.clock_seconds
-        # They depend on that member's probes, which must not make this one invalid.
+        # These times come from the probes of another member. Limit them, so that absurd values of
+        # that member cannot make this node's probe invalid.
         limited = (max(-_LIMIT, min(seconds, _LIMIT)) for seconds in times)
         data += _LINK.pack(node_id, *limited, link.reconnects)
     return Message(MessageType.HEARTBEAT_RESPONSE, to=to, from_=from_id, context=data)
 
 
 def decode_probe(message: Message) -> Probe:
-    """Ignore further bytes, which a later release can add. Raises MalformedMessage."""
+    """Decode a probe. Further bytes at its end are skipped, so that a later release can add fields.
+
+    Raises:
+        MalformedMessage: the probe is incomplete, or has an invalid time.
+    """
     data = message.context
     try:
         number, *numbers, can_lead, is_single_flush, priority, count = _HEADER.unpack_from(data)

@@ -98,7 +98,12 @@ class BackupChunk:
 
 @dataclass(frozen=True, slots=True)
 class StreamPart:
-    """The next message of a stream, or None. `stream_id` is for the next read; "" at the end."""
+    """The result of one read from a stream of a `Service`.
+
+    Attributes:
+        stream_id: the argument for the next read; "" if the stream has ended.
+        message: the next message, or None if this read has none.
+    """
 
     stream_id: str
     message: bytes | None
@@ -128,9 +133,10 @@ class CorrectState:
     """Internal command: the result of the `CompareStates` at `index`.
 
     Attributes:
-        digest: of the correct state.
-        install_snapshot: False if a majority has this state: members with another one stop.
-            True if there is no majority: they install the leader's snapshot.
+        digest: the digest of the correct state.
+        install_snapshot: what a member with another digest does. False if a majority has the
+            correct state: the member stops, or replaces the state of a `PersistentStateMachine`.
+            True if no state has a majority: the member installs the leader's snapshot.
     """
 
     index: int

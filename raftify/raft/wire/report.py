@@ -1,4 +1,21 @@
-"""What a node reports about itself: `Metrics`, `NodeReport`, and the JSON of the DebugNode RPC."""
+"""What a node reports about itself: `Metrics`, `NodeReport`, and the JSON of the DebugNode RPC.
+
+The dataclasses are the only definition of this format. `as_dict` converts their fields to JSON
+values, and `decode_report` follows their type hints on the way back.
+
+A report from another node is foreign data. The tools that read it compute with its numbers and
+print its texts, and an invalid value must not make them fail. So `decode_report` checks the type
+and the range of each value. Example: a report with `"leader_seconds": NaN` raises MalformedMessage,
+and the message names `report.leader_seconds`.
+
+Invariants:
+
+- A decoded `int` is between 0 and 2**64 - 1, and a `float` between 0 and 1e18, unless its hint is
+  `Annotated` with another range.
+- A decoded mapping has at most 1,024 items, and a decoded text can be encoded as UTF-8.
+- Members with different releases can read each other's reports: unknown keys are skipped, and a
+  missing key gets the default of its field. So each new field needs a default.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +33,8 @@ from raftify.errors import MalformedMessage
 from raftify.raft.peers import Membership
 from raftify.raft.wire.problem import Problem, ProblemKind, Seconds
 
-#: Numbers with their valid ranges. A reader converts them to dates, which have limits.
+#: Numbers that can be negative, with their valid ranges: a difference of clocks in seconds, the
+#: days until a certificate expires, and a priority.
 _Difference = Annotated[float, -1e12, 1e12]
 _Days = Annotated[float, -4e4, 1e7]
 _Signed = Annotated[int, -(1 << 63), 1 << 63]
@@ -142,7 +160,7 @@ class LatencyHistogram:
 
     Attributes:
         counts: the number of values in each bucket of the Prometheus metrics, not accumulated.
-        sum: of all values, in seconds.
+        sum: the sum of all values, in seconds.
     """
 
     counts: tuple[int, ...]
@@ -155,7 +173,7 @@ class ReportedEntry:
 
     Attributes:
         type: "normal", "conf_change" or "conf_change_v2".
-        size: of its data, in bytes.
+        size: the length of its data, in bytes.
         data_hex: the data of a proposal of at most 4 KiB. It is empty for all other entries,
             because membership changes and internal commands contain store ids.
         text, decode_error: the result or the exception of the decoder given to `Raft.inspect`.
@@ -175,10 +193,11 @@ class LinkHealth:
     """The link to another member. Each node sends one probe per election timeout.
 
     Attributes:
-        round_trip_seconds: the shortest of the last four.
-        slow_round_trip_seconds: four of the last ten took this long. An outage counts as two.
+        round_trip_seconds: the shortest of the last four round trips.
+        slow_round_trip_seconds: four of the last ten round trips took at least this long. A lost
+            probe counts as two slow round trips.
         clock_seconds: by how much the wall clock of the other member is ahead.
-        reconnects: since the start of this node.
+        reconnects: how often the connection was lost and opened again, since this node's start.
     """
 
     round_trip_seconds: float
@@ -200,7 +219,7 @@ class MemberHealth:
         can_lead: its state is usable and up to date, its disk has space, and it takes no long
             snapshot.
         priority: its `RaftConfig.priority`.
-        links: by member, if that one answers.
+        links: its links by the id of the other member, for the members that answer its probes.
         is_single_flush: `disk_seconds` is the only sample since its start, and no write runs.
     """
 
@@ -223,7 +242,7 @@ class NodeReport(Metrics):
 
     Attributes:
         cluster_fingerprint: differs between clusters with the same `cluster_id`.
-        version: of raftify.
+        version: the release of raftify.
         security: what protects its port: "secret", "tls", "loopback" (only programs of its machine
             reach it), or "insecure" (nothing). Empty if its transport has no port.
         state_machine: the name of its class.
@@ -236,10 +255,12 @@ class NodeReport(Metrics):
         leader_changes: terms in which this node has seen a leader.
         last_contact_seconds: by member, the time since its last message.
         last_probe_seconds: likewise for probes, which do not wait for the member's disk.
-        probing_seconds: for this time, it has sent one probe per `election_timeout` (seconds).
+        probing_seconds: for how long it has sent health probes without a pause.
+        election_timeout: in seconds. The node sends one probe to each member in this time.
         events: the last elections and membership changes.
         health: its measurements of the disk, the event loop, the state machine and the links.
-        degraded: the members that it finds much slower than others, also itself.
+        degraded: a problem for each member or link that this node finds much slower than the
+            others, or with a wrong clock. The member can be this node.
         persisted: the last entry that is on disk.
         committed_as_leader: number of entries that this node has committed as the leader.
         log_bytes, available_bytes: the size of the log, and the space for further entries. Only
@@ -391,7 +412,7 @@ def _checked(value: Any, hint: Any, path: str) -> Any:
 
 
 def _scalar(value: Any, kind: Any, arguments: tuple[Any, ...]) -> object:
-    """Return None if `value` is not valid."""
+    """Convert a JSON value to a number, bool, text or enum. Return None if it is invalid."""
     if kind in (Annotated, float):
         number, low, high = arguments or (float, 0, 1e18)
         return number(value) if type(value) in (int, number) and low <= value <= high else None
@@ -406,6 +427,7 @@ def _scalar(value: Any, kind: Any, arguments: tuple[Any, ...]) -> object:
 
 
 def _checked_fields(values: dict[str, Any], kind: Any, path: str) -> Any:
+    """Create the dataclass `kind`. A missing value without a default is treated as null."""
     return kind(
         **{
             each.name: _checked(

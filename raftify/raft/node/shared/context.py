@@ -1,4 +1,19 @@
-"""The objects that all parts of a node share."""
+"""NodeContext, the objects that all parts of a node share, and PeerAddresses.
+
+`PeerAddresses` decides at which address the transport reaches each peer. The membership alone is
+not sufficient, because it can be old. Example: node 2 restarts at another address and becomes the
+leader, while the membership of node 3 still has the old address. The entry with the new address can
+only come from node 2, and node 3 must respond to get it. So node 3 uses the address in the
+handshake of node 2, until the membership has another address for node 2 than it had then. For the
+same reason, a node answers callers that its membership lacks, such as a leader that has joined
+while the node was down.
+
+Invariants:
+
+- Reported addresses are kept only in memory, and never change the membership.
+- For 10 s, the address in a member's handshake has priority over a suggested one, which can be old.
+- The addresses of at most 16 non-members are kept, because a caller can invent ids.
+"""
 
 from __future__ import annotations
 
@@ -22,17 +37,16 @@ from raftify.raft.transport.interface import Transport
 
 #: Number of callers outside the membership whose addresses are kept. The oldest is dropped first.
 _MAX_NON_MEMBERS: Final = 16
-#: Seconds for which the address in a handshake has priority. Answers to Discover are not older.
+#: Seconds for which the address in a handshake has priority. An answer to Discover is used for
+#: no longer, so after this time it is not older than the handshake.
 _HANDSHAKE_PRIORITY: Final = 10.0
 
 
 class PeerAddresses:
     """Determines the current address of each peer, and passes it to the transport.
 
-    A node that was restarted at another address contacts its peers before the membership contains
-    that address, and a new leader may have joined while this node was down. This node must respond
-    to them, or it never receives the membership that contains them. Therefore the address in a
-    caller's handshake is used until the membership contains a newer one.
+    Args:
+        configured: the peers in the settings. Their addresses replace those of the membership.
     """
 
     def __init__(self, state: NodeState, transport: Transport, configured: Peers | None) -> None:
@@ -40,7 +54,7 @@ class PeerAddresses:
         self._transport = transport
         #: Callers that are not in this node's membership, by id.
         self._non_members: dict[int, Peer] = {}
-        #: By id: the reported address, and the member's address at that time.
+        #: By id: the reported address, and the address that the membership had at that time.
         self._reported: dict[int, tuple[str, str]] = {}
         #: By id: when the last handshake of a member was checked.
         self._handshake_at: dict[int, float] = {}
@@ -50,7 +64,7 @@ class PeerAddresses:
                 self._record(node_id, peer.address)
 
     def publish(self) -> None:
-        """Pass the current addresses to the transport."""
+        """Drop the addresses that the membership has replaced, and update the transport."""
         membership = self._state.membership
         members = membership.peers
         self._non_members = {
@@ -69,6 +83,7 @@ class PeerAddresses:
             address, _ = self._reported.get(node_id, (member.address_for_members, ""))
             peers[node_id] = replace(member, address=address)
         # A machine that lost its disk joins at the address of its old id, which no longer exists.
+        # Only the new id gets that address.
         joining = {peer.address: i for i, peer in peers.items() if peer.is_joining}
         self._transport.update_peers(
             {i: peer for i, peer in peers.items() if joining.get(peer.address, i) == i}
@@ -95,7 +110,7 @@ class PeerAddresses:
             self.suggest_address(peer.node_id, peer.address_for_members)
 
     def _record(self, node_id: int, address: str) -> bool:
-        """Return True if the address was not known."""
+        """Store the address of a peer. Return True if it differs from the one in use."""
         if node_id == self._state.node_id:
             return False
         member = self._state.membership.peers.get(node_id)

@@ -1,7 +1,26 @@
 """Finds the members that are much slower than others (decision 43). It does no I/O.
 
-A value is bad if it exceeds a floor, and several times the best value of another member. So no
-member is degraded if all are slow, and differences that callers do not notice have no effect.
+Raft replaces only a silent leader. A leader with a slow disk still sends heartbeats, and delays all
+writes. A fixed limit cannot find it: a flush of 2 s is a fault in one cluster, and normal in
+another. So each node compares the measurements of all members, which `HealthProbes` delivers once
+in each round. A value is bad if it exceeds a floor plus five times the best value of another voter.
+
+Example: a flush takes 2 ms on node 1, 3 ms on node 2, and 400 ms on node 3. The limit for node 3 is
+about 50 ms + 5 * 2 ms, so its disk is bad. Node 3 is *suspect* at once, and is avoided as the next
+leader. After three such rounds in a row it is *degraded*: the status shows a `Problem`, and if node
+3 leads, `AutomaticTransfer` moves the leadership.
+
+The delay of the event loop, blocking calls of the state machine and round trips are compared in the
+same way. If most links of a member are bad, and at least two, the cause is the *network* of that
+member. Otherwise each bad *link* is reported. Wall clocks are compared with a fixed limit of 2 s.
+
+Invariants:
+
+- No member is degraded if all members are equally slow.
+- The floors hide differences that callers do not notice, such as 0.1 ms and 1 ms.
+- A single bad link and a wrong clock make no member suspect.
+- A wrong clock is only a warning. So is a steady delay of a link or a network, because the member
+  can be distant on purpose.
 """
 
 from __future__ import annotations
@@ -26,18 +45,23 @@ SLOW_LEADER: Final = (
 #: Seconds after which a call of the state machine is stuck, whatever the other members do.
 STUCK_SECONDS: Final = 10.0
 
+#: A bad value exceeds its floor plus this multiple of the best value.
 _FACTOR: Final = 5
-#: The floors, in seconds.
+#: The floors in seconds: for a flush, a blocking call, a round trip, the difference of the wall
+#: clocks, and the delay of the event loop.
 _DISK: Final = 0.05
 _BLOCKED: Final = 1.0
 _ROUND_TRIP: Final = 0.05
 _CLOCK: Final = 2.0
 _STARVED_LOOP: Final = 0.03
-#: The delay of a busy member can come from its callers, which would delay the next leader, too.
+#: The floor for the event loop of a busy member. It is higher, because the callers can cause the
+#: delay, and they would delay the next leader, too.
 _BUSY_LOOP: Final = 0.25
-#: Delays of the event loop that the measurement of a flush or of a message can include.
+#: The time of a flush or a round trip includes up to this many iterations of the event loop. Their
+#: delays are added to the floor, so that a starved member does not seem to have a slow disk, too.
 _ITERATIONS: Final = 5
-#: Comparisons in a row that must find a degradation. The values of others can be one round old.
+#: Comparisons in a row that must find a degradation. One is not sufficient: the values of the other
+#: members can be a round old, so a delay of all members would first look like one of this node.
 _ROUNDS: Final = 3
 
 
@@ -45,15 +69,16 @@ class ClusterHealth:
     """The latest comparison of the members on this node."""
 
     def __init__(self) -> None:
-        #: This node, and the members whose probes arrive.
+        #: The measurements of this node, and of the members whose probes arrive.
         self.members: Mapping[int, MemberHealth] = {}
-        #: The degradations that have lasted, with the time of the event loop at their start.
+        #: The degradations that have lasted `_ROUNDS`, with the event loop's time at their start.
         self.degraded: dict[Problem, float] = {}
         self._suspects: set[int] = set()
         #: By member and kind: the comparisons in a row that have found it, and since when.
         self._found: dict[tuple[int | None, ProblemKind], tuple[int, float]] = {}
 
     def update(self, members: Mapping[int, MemberHealth], known: Membership, now: float) -> None:
+        """Compare `members`. Call it once in each round."""
         before = self._found
         self._found = {}
         self.degraded = {}
@@ -64,10 +89,13 @@ class ClusterHealth:
             if found.kind in SLOW_LEADER:
                 self._suspects.add(found.node_id)
             if found.kind is ProblemKind.DISK and members[found.node_id].is_single_flush:
-                continue  # it can be a stall, and without writes no second sample corrects it
+                # One slow flush can be a short stall. Without writes, no second sample would
+                # correct it, and the member would remain degraded.
+                continue
             keys: list[tuple[int | None, ProblemKind]] = [(found.node_id, found.kind)]
             if found.kind is ProblemKind.LINK:
-                # With loss, the number of a member's bad links varies.
+                # With random loss, a member has one bad link in this round and two in the next.
+                # Both findings share a counter, so that the change does not restart the count.
                 keys = [(end, ProblemKind.NETWORK) for end in (found.node_id, found.other_id)]
             rounds, since = max(before.get(key, (0, now)) for key in keys)
             self._found |= dict.fromkeys(keys, (rounds + 1, since))
@@ -84,7 +112,9 @@ class ClusterHealth:
 
 
 def degradations(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Problem]:
-    # A learner cannot lead, so it must not make all voters suspect.
+    """Yield the bad values of one round."""
+    # Members are compared with voters, if there are any. A fast learner cannot lead, so it must not
+    # make all voters suspect.
     voters = members.keys() - set(known.conf_state.learners)
     for node_id, own in sorted(members.items()):
         others = [members[i] for i in voters - {node_id} or members.keys() - {node_id}]
@@ -107,6 +137,7 @@ def _degradation(
 
 
 def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[ProblemKind, str]]:
+    """Yield the kind of each bad value of one member, and a text that follows its name."""
     disks = [other.disk_seconds for other in others if other.disk_seconds is not None]
     floor = _DISK + _ITERATIONS * own.loop_seconds
     if disks and own.disk_seconds and own.disk_seconds > floor + _FACTOR * min(disks):
@@ -130,7 +161,8 @@ def _of_member(own: MemberHealth, others: list[MemberHealth]) -> Iterator[tuple[
 
 
 def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Problem]:
-    """Blame a member if most of its links to voters are bad, and otherwise each bad link."""
+    """Report the network of a member if most of its links to voters are bad, or else each link."""
+    # Both ends measure a link. The worse result counts.
     links: dict[tuple[int, int], LinkHealth] = {}
     for a, b in combinations(sorted(known.peers), 2):
         ends = [members[i].links.get(j) for i, j in ((a, b), (b, a)) if i in members]
@@ -150,7 +182,8 @@ def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterato
         found = [bad[pair] for pair in own if pair in bad]
         if len(found) > max(len(own) / 2, 1):
             blamed.add(node_id)
-            # With loss, the last round trips of one link can all be slow by chance.
+            # Prefer the description of a link that loses messages. With loss, the last round trips
+            # of one link can all be slow by chance, which looks like a steady delay.
             text, is_steady = min(found, key=lambda each: each[1])
             text = f"the network of {label_of(known, node_id)} {text}"
             yield _degradation(ProblemKind.NETWORK, node_id, text, is_warning=is_steady)
@@ -163,7 +196,8 @@ def _of_links(members: Mapping[int, MemberHealth], known: Membership) -> Iterato
 def _best_round_trip(links: Mapping[tuple[int, int], LinkHealth], known: Membership) -> float:
     """Return the seconds in which the best voter reaches a majority.
 
-    If no site has a majority, each voter would be slow in comparison with a link inside a site.
+    The fastest link is no suitable reference. If the voters are at distant sites, and no site has a
+    majority, each voter would look slow in comparison with a link inside a site.
     """
     learners = set(known.conf_state.learners)
     times = dict[int, list[float]]()
@@ -174,7 +208,10 @@ def _best_round_trip(links: Mapping[tuple[int, int], LinkHealth], known: Members
 
 
 def _describe(link: LinkHealth, best: float) -> tuple[str, bool]:
-    """Return the end of a sentence, and True for a steady delay, as that of a distant machine."""
+    """Return the end of a sentence about a bad link, and whether its delay is steady.
+
+    A distant machine has a steady delay. A link that loses messages also has fast round trips.
+    """
     slow = link.slow_round_trip_seconds
     if slow < 2 * link.round_trip_seconds:
         times = f"{_time(slow)}, and {_time(best)} between other members"
@@ -184,13 +221,14 @@ def _describe(link: LinkHealth, best: float) -> tuple[str, bool]:
 
 
 def _of_clocks(members: Mapping[int, MemberHealth], known: Membership) -> Iterator[Problem]:
-    """Blame a member whose wall clock differs from most others. With two members, blame both."""
+    """Report a member whose wall clock differs from most others. Of two members, report both."""
     for node_id, own in sorted(members.items()):
-        # A round trip limits the error of the difference.
+        # The measured difference can be wrong by up to a round trip, so that is subtracted.
         differences = [
             max(abs(link.clock_seconds) - link.slow_round_trip_seconds, 0)
             for link in own.links.values()
         ]
+        # A single difference does not show which of the two clocks is wrong.
         has_all = len(differences) >= min(len(known.peers) - 1, 2)
         if differences and has_all and (seconds := median_low(differences)) > _CLOCK:
             text = (

@@ -1,6 +1,22 @@
 """How other tasks reach the core: a queue that only the task of `RaftLoop` processes.
 
-A message handler therefore cannot change the Raft state outside of that task (hashicorp/raft#695).
+`RawNode` must not change between the creation of a Ready and its processing. If each handler called
+it directly, any `await` could allow such a change (hashicorp/raft#695). So other tasks put their
+work into `RaftLoopQueue`, and `RaftLoop` takes it in batches. The work is of five types: messages
+of peers, proposals, function calls, a tick, and the report that a Ready is durable.
+
+Example: a caller wants a leader transfer. `RaftLoopExecutor.call` queues the function and waits.
+`RaftLoop` wakes and runs the function on its own task. The caller gets the result or the error, or
+DeadlineExceeded if its timeout ends first.
+
+Invariants:
+
+- The queue is used only on the event loop of the node, so it needs no lock.
+- If the limit for messages is reached, the sender waits. If the limit for proposals is reached, a
+  proposal fails at once with Overloaded.
+- Ticks do not accumulate. After a blocked event loop, many ticks at once would start an election.
+- A function is skipped if its caller has stopped waiting before the function's start.
+- After `close`, new messages, proposals and calls fail with NodeStopped.
 """
 
 from __future__ import annotations
@@ -27,8 +43,8 @@ from raftify.raft.node.shared.state import NodeState
 T = TypeVar("T")
 
 #: The data of a proposed entry, the future for its result, the deadline as a time of the event
-#: loop, and a term. If that is not 0, only its leader may append the entry. Optimized: creating an
-#: instance of a class takes several times as long.
+#: loop, and a term. If the term is not 0, only the leader of that term may append the entry.
+#: Optimized: this is a tuple, because creating an instance of a class takes several times as long.
 Proposal: TypeAlias = tuple[bytes, asyncio.Future[bytes], float, int]
 
 
@@ -47,7 +63,9 @@ class RaftLoopQueue:
         self._waiter: asyncio.Future[None] | None = None
         self._has_capacity = asyncio.Event()
         self._has_capacity.set()
+        #: Why the node has stopped; None while the queue is open.
         self._closed: BaseException | None = None
+        #: Counts the calls of `drop_messages`, so that a waiting `put_messages` notices them.
         self._drop_count = 0
         self.messages: deque[Message] = deque()
         self.calls: deque[Callable[[], None]] = deque()
@@ -153,7 +171,8 @@ class RaftLoopQueue:
     def put_persisted(self, number: int) -> None:
         """Report that the Readies up to `number` are durable."""
         self.persisted_number = number
-        # Unlike `wake`, this causes no further iteration if `RaftLoop` itself reports a Ready.
+        # Wake `RaftLoop` only if it waits. `wake` would cause a needless further iteration when
+        # `RaftLoop` itself makes this call.
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
@@ -181,7 +200,8 @@ class RaftLoopExecutor:
         self._state = state
         self._raw = raw
         self._queue = queue
-        # A dict keeps the order, so that a repeated simulation run fails the calls in the same one.
+        #: The futures of the waiting calls. Unlike a set, a dict keeps their order, so a repeated
+        #: simulation run fails them in the same order.
         self._pending: dict[asyncio.Future[Any], None] = {}
 
     def not_leader(self) -> NotLeader:

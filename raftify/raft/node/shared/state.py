@@ -1,4 +1,28 @@
-"""The state of a node that its parts share: NodeState, PeerActivity, RuntimeConfig."""
+"""The state of a node that its parts share, and the means to wait for a change of it.
+
+Many calls must wait for the node: for a leader, for a membership, or for an applied entry. They
+must not poll, and they must not wait forever if the node stops. So the parts of the node write
+their results to the plain attributes of `NodeState`, and then call `notify`. That method checks the
+conditions of the waiting calls.
+
+Example: a read needs entry 7, and `applied` is 5. It calls `wait_for_applied(7)`. The applier later
+sets `applied` to 8 and calls `notify`, which wakes all calls that wait for an index up to 8. These
+calls are frequent, so they are kept in a heap by index. Other conditions use `wait_until`.
+
+The module has three more classes:
+
+- `PeerActivity`: when each peer last sent a message, and what it has told about itself.
+- `StateMachineCall`: marks the code that runs inside a call of the state machine.
+- `RuntimeConfig`: switches for the ticks, heartbeats and elections of a running node.
+
+Invariants:
+
+- A waiting call notices a change only at `notify`. A condition that is true only between two calls
+  of `notify` wakes no call.
+- When the node has ended, a call that still waits for its condition raises NodeStopped.
+- A wait that could never end raises ConfigError: a wait on another event loop, or inside a call of
+  the node's own state machine.
+"""
 
 from __future__ import annotations
 
@@ -37,10 +61,12 @@ class StateMachineCall:
     def __init__(self, state_machine: object, name: str = "", start: float = 0.0) -> None:
         self.state_machine = state_machine
         self.name = name
+        #: The time of the event loop at the start of the call.
         self.start = start
         #: False while the call yields to other code.
         self.is_active = False
-        #: For reports of a stuck call: the running query, the caller, and the id of its thread.
+        #: For the log line about a stuck call: the running query, the task that makes the call, and
+        #: the id of the thread that runs it. The id is 0 for a coroutine.
         self.query: bytes | None = None
         self.task: asyncio.Task[object] | None = None
         self.thread_id = 0
@@ -100,7 +126,8 @@ class NodeState:
         self.peer_address = ""
         #: The role with which this node enters a cluster; see `Config.learner`.
         self.initial_role = InitialRole.VOTER
-        #: For a node without a membership: True if the members of its cluster have its store id.
+        #: For a node without a membership: True if the members of its cluster have its store id. A
+        #: caller must then prove in its handshake that it knows this id.
         self.expects_proof = False
         #: What a node without a leader waits for, for messages to the user.
         self.waiting_for = ""
@@ -121,6 +148,7 @@ class NodeState:
         #: Counters since the start, for the exporter.
         self.leader_changes = self.committed_as_leader = self.snapshot_failures = 0
         self.has_last_snapshot_failed = False
+        #: See the fields of `NodeReport` with these two names.
         self.state_differences = 0
         self.last_backup_time = 0.0
         self.running = RunningState.NEW
@@ -129,6 +157,7 @@ class NodeState:
         self.failure: BaseException | None = None
         #: The user's state machine.
         self.state_machine: object = None
+        #: `AbstractStateMachine.program_version` of this node.
         self.program_version = b""
         #: True after a call of `quit`, while the node still runs.
         self.is_quitting = False
@@ -138,6 +167,7 @@ class NodeState:
         self.pending_leave_calls = 0
         #: Called at each `notify`, for observers. It must not change the state.
         self.on_change: Callable[[], None] | None = None
+        #: The condition and the future of each call of `wait_until` and `wait_forever_until`.
         self._waiters: list[tuple[Callable[[], bool], asyncio.Future[None]]] = []
         #: The calls of `wait_for_applied` by index, and a heap of these indexes. With a condition
         #: for each call, `notify` would take longer with each waiting read or forwarded proposal.
@@ -210,6 +240,7 @@ class NodeState:
         return self.running in (RunningState.STOPPED, RunningState.FAILED)
 
     def stopped_error(self) -> NodeStopped:
+        """Return the error for a call that this node cannot serve, because it does not run."""
         if self.failure is not None:
             return NodeStopped(f"{self.label} stopped because of: {self.failure}")
         return NodeStopped(f"{self.label} is {self.running}")
@@ -306,6 +337,7 @@ class NodeState:
             await self._wait(condition)
 
     def _check(self, condition: Callable[[], bool]) -> bool:
+        """Return `condition()`. Raise if the caller must not wait for this node."""
         if self.has_ended():
             raise self.stopped_error()
         self.check_loop()
@@ -335,15 +367,18 @@ class PeerActivity:
         self.feature_levels: dict[int, int] = {}
         #: Likewise, the `program_version` of each member. None after its connection has failed.
         self.program_versions: dict[int, bytes | None] = {}
+        #: By member: how often it has answered a probe again after a failed connection.
         self.reconnects: Counter[int] = Counter()
-        #: When the last probe of each member arrived, and since when this node sends its own.
+        #: When the last probe of each member arrived, and since when this node sends probes.
         self.last_probes: dict[int, float] = {}
         self.probing_since: float | None = None
         #: The members whose last response had `Message.lacks_state`.
         self.without_state: set[int] = set()
+        #: For the members that have ever answered a probe: no connection has failed since then.
         self._is_connected: dict[int, bool] = {}
 
     def record_disconnect(self, node_id: int) -> None:
+        """Record that the connection to a member has failed."""
         self.program_versions[node_id] = None
         if node_id in self._is_connected:
             self._is_connected[node_id] = False
@@ -378,7 +413,8 @@ class PeerActivity:
     def on_become_leader(self, now: float) -> None:
         """Record that this node became leader. Earlier messages do not support its leadership."""
         self.leader_since = now
-        # Followers do not notice that another follower has returned, maybe with another release.
+        # The known versions can be old. As a follower, this node did not notice if another follower
+        # restarted with another release.
         self.program_versions = {}
 
     def last_contact_seconds(self, node_id: int, now: float) -> float | None:

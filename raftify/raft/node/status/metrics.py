@@ -72,8 +72,11 @@ class MetricsCollector:
         }
 
     def last_quorum_contact(self, now: float) -> float | None:
-        """Return the seconds since the last contact with a quorum, in a joint configuration of both
-        sets of voters."""
+        """On the leader, return the seconds within which a quorum has sent messages to it.
+
+        A joint configuration needs a majority of both sets of voters. The result is None if no
+        quorum has sent messages since this node became the leader.
+        """
         conf = self._state.membership.conf_state
         ages = [self._last_majority_contact(conf.voters, now)]
         if conf.voters_outgoing:

@@ -1,4 +1,28 @@
-"""HealthProbes: measures this node and its links, and exchanges the results (decision 43)."""
+"""HealthProbes: measures this node and its links, and exchanges the results (decision 43).
+
+The responses of Raft cannot show why a member is slow: they wait for its disk, and followers do not
+talk to each other. So each member sends a probe to each other member once in a *round*, which lasts
+one election timeout. A probe waits neither for the disk nor for the state machine. It contains the
+sender's `MemberHealth`: its flush time, the delay of its event loop, the age of a blocking call,
+and the state of its links. At the end of each round, this node passes its own measurements and
+those of the other members to `ClusterHealth`, which compares them.
+
+A probe has no separate response. The next probe in the other direction *answers* it. Example: node
+1 sends a probe at its time 10.000. Node 2 sends its next probe 0.6 s after the arrival, with
+`echo` 10.000 and `held` 0.6. Node 1 receives that probe at 10.602, so the round trip took 2 ms. The
+same probe gives the difference of the wall clocks.
+
+A lost or unanswered probe is an *outage*. It is recorded as round trips of a whole round, so a link
+that loses messages looks slow.
+
+Invariants:
+
+- The round trip uses only differences of one clock, so the members need no synchronized clocks.
+- After a pause of this process, the node forgets its links, because they were not the cause.
+- While the node applies many bytes, probes can wait behind entries. A link that has been measured
+  then gets no new samples for its slow round trip.
+- A member whose last probe is older than 2.5 rounds is not part of the comparison.
+"""
 
 from __future__ import annotations
 
@@ -17,36 +41,45 @@ from raftify.raft.node.shared.degradation import STUCK_SECONDS
 from raftify.raft.wire.probe import Probe, decode_probe, encode_probe
 from raftify.raft.wire.report import LinkHealth, MemberHealth, RunningState
 
-#: A round lasts one election timeout. These are numbers of rounds.
+#: The delay of the event loop is the median of this many rounds.
 _LOOP_ROUNDS: Final = 5
+#: A link keeps this many round trips, and is forgotten after this many rounds without a probe.
 _LINK_ROUNDS: Final = 10
-#: A probe is answered by the next one, so the usual time between two answers is up to two rounds.
+#: Rounds after which a probe or an answer is late. An answer travels with the member's next probe,
+#: so the usual time between two answers is up to two rounds.
 _LATE_ROUNDS: Final = 2.5
-#: A link is as slow as its slowest round trips of this number. An outage counts as half of it.
+#: A link is slow if this many of its kept round trips are slow. An outage adds half as many slow
+#: round trips, so a single outage does not make a link slow.
 _SLOW_SAMPLES: Final = 4
-#: The part of a core, or the entries per second, of a busy member. Other programs lower its part.
+#: A member is busy above this share of a core, or above this many committed entries per second.
+#: The share alone is not sufficient, because other programs on the machine can lower it.
 _BUSY_SHARE: Final = 0.25
 _BUSY_RATE: Final = 1_000
-#: Bytes of entries per second above which a probe can wait behind them, so it is not measured.
+#: Bytes of entries per second above which a probe can wait behind them on its link.
 _BULK_RATE: Final = 4 << 20
-#: These calls take long on healthy members. `SnapshotTurns` keeps them away from the leader.
+#: These calls take long on healthy members, too, so they do not count as blocking. `SnapshotTurns`
+#: keeps them away from the leader. On a leader, they count after `STUCK_SECONDS`.
 _LONG_CALLS: Final = ("snapshot", "restore")
 
 
 @dataclass(slots=True)
 class _Link:
-    """Times are those of this node's event loop."""
+    """The measurements of the link to one member. Times are those of this node's event loop."""
 
+    #: The member's last probe, and when it arrived.
     probe: Probe
     received: float
     #: When the last answer arrived, and which probe of this node it has answered.
     answered: float
     echo: float = -1.0
-    #: When the member was last seen to answer this node as its leader, so the link was not cut.
+    #: On the leader: the last round in which the member responded to Raft messages. The link was
+    #: not cut then, even if it lost the probes.
     followed: float = 0.0
-    #: An outage counts as round trips of one round. `last` has only real ones.
+    #: The last round trips in seconds, with the substitutes for outages.
     round_trips: deque[float] = field(default_factory=lambda: deque(maxlen=_LINK_ROUNDS))
+    #: The last round trips that were really measured.
     last: deque[float] = field(default_factory=lambda: deque(maxlen=_SLOW_SAMPLES))
+    #: The seconds by which the member's wall clock is ahead.
     clock: float = 0.0
     #: A probe of the member was lost since the last answer.
     has_gap: bool = False
@@ -60,12 +93,10 @@ class _Link:
 class HealthProbes:
     """Sends a probe to each member in each round, and updates `NodeContext.health`.
 
-    Probes wait neither for the disk nor for the state machine, unlike the responses of Raft.
-
     Args:
         applied_bytes: returns the total size of the applied entries.
         cpu_clock: returns the CPU seconds of this process.
-        can_serve: returns False while this node would transfer a leadership that it gets.
+        can_serve: returns False while this node is unfit to lead, for example without disk space.
     """
 
     def __init__(
@@ -91,24 +122,33 @@ class HealthProbes:
         self._links: dict[int, _Link] = {}
         #: `Probe.sent` counts from this time.
         self._epoch = 0.0
+        #: `Probe.number` of the last round.
         self._number = 0
         self._last_tick: float | None = None
-        #: The start of this round, its ticks, and the counters at its start.
+        #: The start of this round, and the number of its ticks.
         self._start = 0.0
         self._ticks = 0
+        #: The values of `cpu_clock` and `applied_bytes` at the start of this round.
         self._cpu = 0.0
         self._bytes = 0
         #: For each of the last rounds, the mean delay of its ticks and `MemberHealth.is_busy`.
         self._rounds: deque[tuple[float, bool]] = deque(maxlen=_LOOP_ROUNDS)
+        #: The sum of the delays of the ticks in this round, in seconds.
         self._delays = 0.0
+        #: The commit index at the start of this round.
         self._index = 0
+        #: The last round has exceeded `_BULK_RATE`.
         self._is_bulk = False
 
     def on_delay(self, seconds: float) -> None:
-        """Take the delay of a tick. The time between ticks would not show a constant delay."""
+        """Record by how much a tick is late.
+
+        The time between two ticks would not show this, if all ticks have the same delay.
+        """
         self._delays += seconds
 
     def on_tick(self) -> None:
+        """Count a tick. If the round is over, complete its measurements and send the probes."""
         now = asyncio.get_running_loop().time()
         if self._last_tick is None:
             self._epoch = self._start = self._last_tick = now
@@ -132,13 +172,17 @@ class HealthProbes:
         self._exchange(now)
 
     def _check_pause(self, now: float) -> None:
-        """After a pause of this process, both ends start again. Its links were not the cause."""
+        """Forget the links if this process has had no tick for a whole round.
+
+        `Probe.sent` then starts at 0 again, so the other members also reset their links to it.
+        """
         if self._last_tick is not None and now - max(self._last_tick, self._epoch) > self._interval:
             self._epoch = now
             self._links = {}
             self._context.activity.probing_since = None
 
     def _exchange(self, now: float) -> None:
+        """End a round: compare the members, and send a probe to each of them."""
         context, state = self._context, self._state
         known, own_id = state.membership, state.node_id
         self._links = {
@@ -150,7 +194,8 @@ class HealthProbes:
         for i, each in () if self._is_bulk else self._links.items():
             if state.is_leader and (progress := context.raw.progress(i)) and progress.recent_active:
                 each.followed = now
-            # The member runs, but our probes do not reach it. They may wait behind a large packet.
+            # The member's probes arrive, but they answer none of this node's recent probes. These
+            # are lost, or wait behind a packet that is too large for the link.
             if each.round_trips and each.answered < oldest and now - each.received < self._interval:
                 each.round_trips.append(self._interval)
         own = self._measure(now)
@@ -171,8 +216,10 @@ class HealthProbes:
         context.transport.send(messages)
 
     def _measure(self, now: float) -> MemberHealth:
+        """Return the measurements of this node. Call it once in each round."""
         state, reconnects = self._state, self._context.activity.reconnects
         name, seconds = self._runner.current_call(now)
+        # A long call of the state machine is harmless while no entry and no read waits for it.
         is_awaited = state.committed > state.applied or self._runner.waiting_reads
         is_stuck_leader = state.is_leader and seconds > STUCK_SECONDS
         is_blocking = is_awaited and (name not in _LONG_CALLS or is_stuck_leader)
@@ -196,7 +243,7 @@ class HealthProbes:
         )
 
     def receive(self, message: Message) -> None:
-        """Take the probe of a member. Raises MalformedMessage."""
+        """Record a member's probe, and the round trip that it ends. Raises MalformedMessage."""
         node_id, probe = message.from_, decode_probe(message)
         if self._last_tick is None or node_id not in self._state.membership.peers:
             return
@@ -212,7 +259,7 @@ class HealthProbes:
         link.probe, link.received = probe, now
         round_trip = now - self._epoch - probe.echo - probe.held
         if probe.echo < 0 or probe.echo == link.echo or round_trip < -self._tick_interval:
-            return  # it answers no new probe, or one from before `_epoch`
+            return  # the probe answers no new probe, or one from before `_epoch`
         round_trip = max(round_trip, 0)
         is_outage = link.has_gap or now - link.answered > _LATE_ROUNDS * self._interval
         link.echo = probe.echo

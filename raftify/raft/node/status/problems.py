@@ -1,4 +1,27 @@
-"""HealthMonitor: reports conditions that stop a running node or its cluster."""
+"""HealthMonitor: finds the problems of a running node, and logs them.
+
+A node can stop making progress without any error: its disk hangs, or no leader is elected. An
+operator must see that, but a warning in each second would hide all other log lines.
+
+Once a second, the monitor replaces `NodeState.problems`, which the metrics and the status read. It
+looks for a blocked event loop, a stuck or unusable state machine, a hanging disk, an exceeded
+quota, a missing leader and, on the leader, silent members. It adds the problems that the state
+machine reports, and the degradations of this node that `ClusterHealth` has found. For a stuck call
+of the state machine, it also logs the stack once.
+
+Example: a write to the log hangs. After 10 s, the node has a problem of the kind `DISK`, and logs a
+warning. It repeats the warning after one more minute, then after 10 and after 100 minutes. When the
+write finishes, the node logs that the problem has ended.
+
+A blocked event loop can only be noticed afterwards, by a late tick. So this problem remains for a
+minute after the delay, and its end is not logged.
+
+Invariants:
+
+- The monitor only reports. It never stops the node, and never transfers the leadership.
+- A problem keeps its identity (`_Key`) while its text changes, so it is not logged as a new one.
+- A state machine cannot report a problem in the name of the node; see `_accepted`.
+"""
 
 from __future__ import annotations
 
@@ -17,9 +40,10 @@ from raftify.raft.wire.report import RunningState
 
 #: Seconds between two checks.
 _CHECK_INTERVAL: Final = 1.0
-#: A condition is a problem if it lasts this many election timeouts. An election takes one or two.
+#: A missing leader or a silent member is a problem after this many election timeouts. A normal
+#: election takes one or two.
 _ELECTION_TIMEOUTS: Final = 5
-#: Seconds after which a disk write is reported.
+#: Seconds after which an unfinished write to the log is a problem.
 _SLOW_CALL: Final = 10.0
 #: The log has the innermost frames of a stuck call, and the first bytes of its query.
 _STACK_FRAMES: Final = 12
@@ -28,7 +52,8 @@ _QUERY_BYTES: Final = 32
 _KEEP_SECONDS: Final = 60.0
 #: Seconds without a delay of the event loop after which the next one is a new problem.
 _FORGET_SECONDS: Final = 3600.0
-#: Seconds without a degradation after which its end is logged. It often returns before that.
+#: Seconds without a degradation after which its end is logged. A degradation often comes and
+#: goes, and would otherwise be logged each time.
 _QUIET_SECONDS: Final = 30.0
 #: Seconds until an unchanged problem is logged again, and the factor for the next time.
 _REPEAT_SECONDS: Final = 60.0
@@ -64,17 +89,22 @@ _BLOCKED_LOOP: Final = _Key(ProblemKind.EVENT_LOOP, None)
 
 @dataclass(slots=True)
 class _Report:
-    """When a problem is logged again."""
+    """The schedule of the warnings about one problem. Times are those of the event loop."""
 
     next_time: float
+    #: Seconds from the next warning to the one after it.
     interval: float
+    #: The last check that has found the problem.
     last_seen: float = 0.0
 
 
 class HealthMonitor:
-    """Finds problems, and logs each one once and later rarely. `NodeState.problems` has all.
+    """Keeps `NodeState.problems` up to date, and logs the start and the end of each problem.
 
-    `disk_stalled_for(now)` returns the seconds since the start of the current log write.
+    Args:
+        disk_stalled_for: gets the time, and returns the seconds since the start of the current
+            write to the log.
+        quota_problem: returns a description of the exceeded storage quota, or "".
     """
 
     def __init__(
@@ -93,7 +123,9 @@ class HealthMonitor:
         self._disk_stalled_for = disk_stalled_for
         self._quota_problem = quota_problem
         self._tick_interval = config.tick_interval
+        #: Seconds after which a missing leader or a silent member is a problem.
         self._limit = _ELECTION_TIMEOUTS * config.election_timeout
+        #: Seconds by which a tick can be late before the event loop counts as blocked.
         self._max_delay = config.election_timeout / 2
         self._last_tick = self._next_check = 0.0
         #: When this node last had a leader, and when another node was last its leader.
@@ -103,6 +135,7 @@ class HealthMonitor:
         #: The last delay of the event loop in seconds, and when it ended.
         self._delay = 0.0
         self._delay_end = float("-inf")
+        #: The last delay that was logged immediately, in seconds.
         self._logged_delay = 0.0
         self._reports: dict[_Key, _Report] = {}
         #: The start of the last call of the state machine whose stack was logged.
@@ -116,6 +149,7 @@ class HealthMonitor:
         return self._runner.condition.is_wrong
 
     def on_tick(self) -> None:
+        """Measure the delay of this tick, and run the check if it is due."""
         state, now = self._state, asyncio.get_running_loop().time()
         delay = now - (self._last_tick or now) - self._tick_interval
         if delay > self._max_delay:
@@ -137,7 +171,11 @@ class HealthMonitor:
             self._log_stuck_call(now)
 
     def add_problems_of_state(self) -> None:
-        """Add new problems of the state machine now. A rollout must not pass before the check."""
+        """Add the new problems of the state machine now, without waiting for the next check.
+
+        Each report needs this. Otherwise a member that has just started with an unsuitable release
+        would look healthy for a second, and a rollout could continue with the next member.
+        """
         now = self._state.loop.time() if self._state.loop else 0.0
         known = set(map(_Key.of, self._state.problems))
         new = [(each, None) for each in self._problems_of_state() if _Key.of(each) not in known]
@@ -156,7 +194,10 @@ class HealthMonitor:
         }
 
     def _log_stuck_call(self, now: float) -> None:
-        """Log the stack of a call once. Clients can read `problems`, so it is not part of them."""
+        """Log the stack of a stuck call of the state machine, once for each call.
+
+        The stack is not part of the problem, because each client can read the problems.
+        """
         state, call = self._state, self._runner.running
         if call is None or call.start == self._logged_call:
             return
@@ -181,7 +222,7 @@ class HealthMonitor:
         return Problem(kind, text, node_id=self._state.node_id)
 
     def _find(self, now: float) -> Iterator[tuple[Problem, float | None]]:
-        """Yield each current problem with the time of its start, or with None if it has none."""
+        """Yield each current problem with the time of its start, or None if that is unknown."""
         state = self._state
         if now - self._delay_end < _KEEP_SECONDS:
             text = (
@@ -215,6 +256,7 @@ class HealthMonitor:
                 yield problem, start
 
     def _problems_of_state(self) -> Iterator[Problem]:
+        """Yield the problems that the state machine reports, and why its state is not usable."""
         for reported in self._runner.state_machine.problems:
             yield replace(_accepted(reported), node_id=self._state.node_id)
         if cause := self._runner.condition.lack_of_space:
@@ -225,6 +267,7 @@ class HealthMonitor:
             yield self._own(ProblemKind.STATE_MACHINE, text)
 
     def _problems_of_cluster(self, now: float) -> Iterator[tuple[Problem, float]]:
+        """Yield the missing leader or, on the leader, each silent member, with the start."""
         state = self._state
         if not state.is_leader and now - self._last_leader <= self._limit:
             self._known_since = {}
@@ -236,6 +279,7 @@ class HealthMonitor:
             return
         for node_id in peers:
             contact = self._activity.last_contact_seconds(node_id, now)
+            # A member sends nothing to this node while another node leads, or before it has joined.
             silent = now - max(self._last_other_leader, self._known_since[node_id])
             silent = silent if contact is None else min(silent, contact)
             if node_id != state.node_id and silent > self._limit:
@@ -243,7 +287,7 @@ class HealthMonitor:
                 yield Problem(ProblemKind.SILENT_MEMBER, text, node_id=node_id), now - silent
 
     def _without_leader(self, now: float) -> str:
-        """Describe what this node knows. It cannot tell whether the others have a leader."""
+        """Describe the missing leader. This node cannot tell whether other members have one."""
         state, conf = self._state, self._state.membership.conf_state
         text = f"this node has had no leader for {now - self._last_leader:.0f} s"
         voters = {*conf.voters, *conf.voters_outgoing}
@@ -260,6 +304,7 @@ class HealthMonitor:
         )
 
     def _log(self, problems: Iterable[Problem], now: float) -> None:
+        """Log each problem whose warning is due, and the end of each former problem."""
         label = self._state.label
         found = {_Key.of(problem): problem for problem in problems}
         for key, problem in found.items():

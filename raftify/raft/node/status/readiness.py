@@ -1,4 +1,25 @@
-"""Readiness: the results of the health checks of a node."""
+"""Readiness: the results of the health checks of a node.
+
+A load balancer or a rollout asks three questions, and each includes the earlier ones. Is the node
+alive? Is it in contact with a leader, or as the leader with a quorum? Has it caught up? The first
+two answers come from the node's own state. The third answer needs the leader.
+
+Example: the leader has committed entry 9,000, and node 3 waits for a snapshot, with a log that ends
+at entry 7. Heartbeats limit its commit index to its own log, so node 3 has applied all entries that
+it knows to be committed. It would consider itself up to date.
+
+So from the first check on, a task obtains a read index from the leader about once in each election
+timeout, and waits until the node has applied it. That is a *confirmation*. The node has caught up
+if its last confirmation began at most five election timeouts ago, and it is a member that has
+finished joining. The limit is a time and no number of entries, because a follower under load is
+always some entries behind.
+
+Invariants:
+
+- `alive` does not depend on other nodes, because a restart of this node cannot restore a majority.
+- A node that is never checked requests no read index.
+- A leader with too many reads does not make all nodes unready. Its commit index is used instead.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +39,12 @@ from raftify.raft.wire.report import RunningState
 _MAX_SILENCE: Final = 2
 #: Election timeouts by which the state of a ready node can be out of date.
 _MAX_LAG: Final = 5
-#: Seconds for which a check waits for a confirmation. Probes of Kubernetes have one second.
+#: Seconds for which a check waits for a confirmation. Kubernetes allows one second by default.
 _PATIENCE: Final = 0.5
 
 
 class Readiness:
-    """From the first check on, obtains a read index regularly and waits until it is applied.
-
-    The local commit index is not sufficient: heartbeats limit it to the follower's own log, so a
-    follower that waits for a snapshot has applied all that it knows. The limit for the lag is a
-    time, because a follower under load is always some entries behind.
-    """
+    """Answers the health checks, and runs the task that obtains the confirmations."""
 
     def __init__(
         self, context: NodeContext, leader: LeaderClient, metrics: MetricsCollector
@@ -45,7 +61,7 @@ class Readiness:
         self._task: asyncio.Task[None] | None = None
 
     async def check(self) -> Health:
-        """Like `read`, but wait a moment if only the confirmation is missing."""
+        """Like `read`, but a node with a leader waits a moment for a missing confirmation."""
         if not self.read().leader:
             with suppress(RaftifyError):
                 await self._state.wait_until(self._is_confirmed, timeout=_PATIENCE, what="a read")
@@ -77,6 +93,7 @@ class Readiness:
         return asyncio.get_running_loop().time() - self._confirmed_at <= self._max_lag
 
     def _leader_problem(self) -> str:
+        """Return why the check `leader` fails, or ""."""
         state, now = self._state, asyncio.get_running_loop().time()
         if not state.leader_id:
             return f"the node waits for {state.waiting_for or 'an election'}"
@@ -91,6 +108,7 @@ class Readiness:
         return ""
 
     async def _run(self) -> None:
+        """Obtain confirmations while the node runs."""
         while self._state.running is RunningState.RUNNING:
             start = asyncio.get_running_loop().time()
             try:

@@ -1,6 +1,13 @@
 """Collects the `NodeReport` of a node, for `Raft.inspect` and the DebugNode RPC.
 
-The second half converts log entries to text, with the decoder of the user's program.
+The module has three parts:
+
+- `node_report` copies values from the parts of the node, and `last_entries` reads the end of the
+  log. Any client may read a report, so it contains no store ids.
+- `with_decoded` converts these log entries to text, with a decoder of the user's program. An
+  exception of the decoder becomes a part of the result.
+- `NodeTimeline` remembers the last elections and membership changes, and the time of the latest
+  snapshot.
 """
 
 from __future__ import annotations
@@ -47,6 +54,7 @@ LAST_ENTRIES: Final = 5
 _MAX_SHOWN_BYTES: Final = 4096
 #: Attempts to read the end of the log while it is being written.
 _READ_ATTEMPTS: Final = 3
+#: Number of elections and membership changes that a node remembers.
 _MAX_EVENTS: Final = 20
 
 
@@ -133,6 +141,7 @@ def last_entries(storage: StableStorage) -> tuple[ReportedEntry, ...]:
 
 def _reported(entry: Entry) -> ReportedEntry:
     size = len(entry.data)
+    # Membership changes and internal commands contain store ids, which are secret.
     is_shown = state_machine_payload(entry) and size <= _MAX_SHOWN_BYTES
     data_hex = entry.data.hex() if is_shown else ""
     return ReportedEntry(entry.index, entry.term, entry.entry_type.name.lower(), size, data_hex)
@@ -198,7 +207,8 @@ def format_safely(decode: Callable[[], object]) -> FormatResult:
     try:
         value = decode()
         text = str(value)
-        if text == object.__repr__(value) and hasattr(value, "__dict__"):  # only an address
+        if text == object.__repr__(value) and hasattr(value, "__dict__"):
+            # The default `repr` shows only a memory address.
             text = f"{type(value).__name__}({vars(value)})"
         return FormatResult(text=printable(text))
     except Exception as error:  # noqa: BLE001 - see above
@@ -212,15 +222,21 @@ def reason_of(error: Exception) -> str:
 
 
 class NodeTimeline:
-    """Compares the state of the node at each tick, so changes within one tick are one event."""
+    """Records the elections, membership changes and snapshots that this node sees.
+
+    It compares the state of the node with that of the previous tick. So several changes of one kind
+    within a tick appear as one event.
+    """
 
     def __init__(self, context: NodeContext) -> None:
         self._context = context
+        #: The term of the last recorded election, and the index of `_membership`.
         self._term = self._index = 0
         self._membership: Membership | None = None
         self._events: deque[tuple[float, ReportedEvent]] = deque(maxlen=_MAX_EVENTS)
         self._snapshot_index = context.storage.latest_snapshot().metadata.index
-        #: On the wall clock, because the snapshot can be older than this process.
+        #: When the latest snapshot was stored. The time is on the wall clock, because the snapshot
+        #: can be older than this process.
         self._snapshot_time = context.storage.snapshot_time()
 
     def on_tick(self) -> None:
@@ -250,6 +266,7 @@ class NodeTimeline:
 
 
 def _describe_change(earlier: Membership, later: Membership) -> str:
+    """Return a text such as "c (node 3) became a voter, a (node 1) was removed"."""
     old, new = earlier.conf_state, later.conf_state
     before, after = (
         dict.fromkeys(conf.learners, "became a learner")
