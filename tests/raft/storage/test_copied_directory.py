@@ -155,6 +155,19 @@ def test_a_full_disk_keeps_the_file(
     assert not was_copied(open_store, path)
 
 
+def test_a_full_disk_does_not_make_a_new_store_a_copy(
+    open_store: Open, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(OriginFile, "create", fail_with_a_full_disk)
+        with pytest.raises(StorageFull):
+            open_store(tmp_path / "new")
+    storage = open_store(tmp_path / "new")
+    fill(storage)
+    storage.close()
+    assert not was_copied(open_store, tmp_path / "new")
+
+
 def test_a_restored_simulated_disk_is_detected() -> None:
     first, second = SimulatedDisk(Random(1)), SimulatedDisk(Random(1))
     storage = first.open()

@@ -150,6 +150,9 @@ def replace_origin(
     The new file is created under a temporary name. One transaction then stores the values of the
     current and of the new file, and finally the new file is renamed. After a crash at any step, the
     log therefore has the values of the current file. If the disk is full, the current file stays.
+
+    Raises:
+        StorageFull: the disk is full, and the store is new.
     """
     current = origin.read()
     try:
@@ -167,6 +170,9 @@ def replace_origin(
             )
             records.put_state(environment, txn, state, state, checksums)
     except StorageFull:
+        # A new store has no origin in its log yet. Without one, it would later look like a copy.
+        if contents.identity is None:
+            raise
         return contents
     if current:
         origin.activate()
