@@ -185,11 +185,14 @@ class RocksEnvironment:
             raise self._translate(str(error), action) from error
 
     def _translate(self, message: str, action: str) -> StorageError:
-        if "No space left" in message or "quota" in message:
+        """Return the error for a message of RocksDB. rocksdict provides no error codes."""
+        # The message contains paths, and the user's path can contain any word.
+        words = message.replace(str(self.path), "")
+        if "No space left" in words or "quota exceeded" in words:
             return StorageFull(f"cannot {action} {self.path}: {message}. Free some disk space")
-        if "lock hold by" in message or "While lock file" in message:
+        if "lock hold by" in words or "While lock file" in words:
             return StorageLocked(f"{self.path} is already open: {message}")
-        if "Corruption" in message or "Invalid argument" in message:
+        if "Corruption" in words or "Invalid argument" in words:
             return StorageCorrupted(f"cannot {action} {self.path}: {message}. {RECOVERY_HINT}")
         return StorageError(f"cannot {action} {self.path}: {message}")
 

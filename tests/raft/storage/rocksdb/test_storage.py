@@ -155,6 +155,16 @@ def test_flipped_bit_in_a_table_is_detected(tmp_path: Path) -> None:
         RocksDbStorage.create(tmp_path)
 
 
+def test_the_path_does_not_decide_the_class_of_an_error(tmp_path: Path) -> None:
+    make_store(path := tmp_path / "quota exceeded").close()
+    (manifest,) = (path / "log.rocksdb").glob("MANIFEST-*")
+    data = bytearray(manifest.read_bytes())
+    data[10] ^= 4
+    manifest.write_bytes(data)
+    with pytest.raises(StorageCorrupted):
+        RocksDbStorage.create(path)
+
+
 class _Failing:
     """A database whose next write fails."""
 
