@@ -28,7 +28,7 @@ if [ "${cell#*-}" = lowest ]; then
 fi
 touch "$venv/.installed-dev"
 "$python" -V
-"$python" -m pip freeze | grep -iE '^(cryptography|grpcio|lmdb|msgspec|protobuf)=='
+"$python" -m pip freeze | grep -iE '^(cryptography|grpcio|lmdb|msgspec|protobuf|pydantic)=='
 
 "$python" -m pytest -q tests/docs/test_readme.py tests/examples/test_three_nodes.py
 if [ "$(uname)" = Linux ]; then

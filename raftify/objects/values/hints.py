@@ -427,7 +427,22 @@ def _declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Decl
             yield Declaration(name, declared, is_optional=is_optional)
 
 
+def _check_pydantic_version(place: str) -> None:
+    """Refuse an older pydantic, which cannot validate by field names, and another major version.
+
+    raftify uses the attributes `__pydantic_*__`, which can change with the major version.
+    """
+    version = sys.modules["pydantic"].VERSION
+    major, minor = map(int, version.split(".")[:2])
+    if major != 2 or minor < 11:
+        raise ConfigError(
+            f"{place} uses pydantic {version}, and raftify supports pydantic 2.11 and later "
+            'releases of pydantic 2: run pip install "pydantic>=2.11,<3"'
+        )
+
+
 def _pydantic_declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Declaration]:
+    _check_pydantic_version(place)
     is_model = hasattr(kind, "model_rebuild")
     # The checks of the hints need the schema, which pydantic may build only at the first use.
     if not kind.__pydantic_complete__ and not (

@@ -127,6 +127,18 @@ def test_an_unsupported_hint_names_its_place(hint: Any, message: str) -> None:
         Codec(hint, "S.t")
 
 
+@pytest.mark.parametrize("version", ["2.10.6", "3.0.0"])
+def test_an_unsupported_version_of_pydantic_is_refused(
+    version: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class Model(pydantic.BaseModel):
+        number: int
+
+    monkeypatch.setattr(pydantic, "VERSION", version)
+    with pytest.raises(ConfigError, match=rf"S\.t uses pydantic {version}.*pip install"):
+        Codec(Model, "S.t")
+
+
 def test_only_a_different_value_is_a_change() -> None:
     words = [str(number) for number in range(50)]
     sets = Codec(set[str], "S.t")
