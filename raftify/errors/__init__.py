@@ -58,7 +58,8 @@
 
 The class shows whether a request may have had an effect: after `Rejected` it had none, after
 `OutcomeUnknown` the entry may still be applied, after `LocalApplyPending` the leader has applied
-it. docs/reference/errors.md has examples for retries.
+it. docs/reference/errors.md has examples for retries. Decide by the class of an error, not by its
+message, because any release can change a message.
 """
 
 from __future__ import annotations
@@ -72,7 +73,8 @@ from raftify.errors.text import IN_TIME, short_line
 class RaftifyError(Exception):
     """Base class of all exceptions that raftify raises on purpose."""
 
-    #: The seconds that the message names; see `raftify.errors.timeouts`.
+    #: The caller's timeout in seconds, which `str` inserts into the message. See
+    #: `raftify.errors.timeouts`.
     _timeout: float | None = None
     # The cause, if code of raftify reacts to it; see `raftify.errors.reasons`.
     reason: ErrorReason | None = None
@@ -90,7 +92,7 @@ class RaftifyError(Exception):
         text = super().__str__()
         if self._timeout is not None:
             text = text.replace(IN_TIME, f"within {self._timeout:g} s")
-        # Many messages contain text from other programs.
+        # Many messages contain text from other programs, which must not control a terminal.
         return short_line(text, max_bytes=16_000)
 
 
@@ -251,7 +253,7 @@ class ChangesLost(RaftifyError):
 
 
 class LeaseLost(RaftifyError):
-    """A lock or a job was lost before the end of its block. Another client may have had it, too."""
+    """A lock or a job was lost before the end of its block. Another client may have held it."""
 
 
 class LocalApplyPending(RaftifyError):
@@ -342,7 +344,8 @@ class PeerRejected(TransportError):
     have the call. The message names the difference.
     """
 
-    #: For NodeRemoved and StoreIdMismatch, which stop a node: shows that a member sent the error.
+    #: For NodeRemoved and StoreIdMismatch, which stop a node: the proof that a member has sent the
+    #: error. Without it, any program could stop a node.
     proof = ""
 
 
@@ -422,9 +425,9 @@ class InvariantViolation(RaftifyError):
 def is_retryable(error: BaseException) -> bool:
     """Return True if the request certainly had no effect and may succeed when it is sent again.
 
-    Nodes and clients share this rule. Most subclasses of PeerRejected are permanent: they concern
-    the caller, not the address that it called. Overloaded is not retryable in general: a program
-    that proposes too fast has to slow down.
+    Nodes and clients share this rule. A plain PeerRejected is retryable, because another address
+    may accept the request. Its subclasses are not, because they concern the caller. Overloaded is
+    not retryable, because a program that proposes too fast has to slow down.
     """
     return isinstance(error, NotLeader | NoLeader | LeaderTransferring | PeerUnreachable) or (
         type(error) in (ProposalDropped, PeerRejected)

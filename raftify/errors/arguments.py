@@ -65,6 +65,7 @@ def check_int(name: str, value: object, minimum: int = 0) -> int:
 
 
 def check_plain_function(function: object) -> None:
+    """Raise ConfigError if `function` is not callable, or is a coroutine function."""
     if not callable(function) or iscoroutinefunction(function):
         raise ConfigError(f"expected a function without `async`, not {function!r:.60}")
 

@@ -1,4 +1,9 @@
-"""The log of a process that raftify owns: `raftify-cli serve`, and the child for commands."""
+"""The log of a process that raftify owns: `raftify-cli serve`, and the child for commands.
+
+The log goes to standard error, as text or as JSON lines. A lasting fault could fill it with one
+warning. So an equal warning is logged at most three times in a minute, and its next line after that
+minute has the number of omitted ones. Warnings that differ only in a duration count as equal.
+"""
 
 from __future__ import annotations
 
@@ -11,16 +16,18 @@ from typing import Final
 
 from raftify.errors.text import printable
 
-#: A warning is logged this many times within these seconds.
+#: An equal warning is logged at most `_MAX_REPEATS` times within `_REPEAT_SECONDS`.
 _MAX_REPEATS: Final = 3
 _REPEAT_SECONDS: Final = 60.0
-#: The number of different warnings that are counted.
+#: The number of different warnings that are counted. The least recent one is forgotten first.
 _MAX_WARNINGS: Final = 256
 _DURATION: Final = re.compile(r"[\d.]+ m?s\b")
 
 
 @dataclass(slots=True)
 class _Repeats:
+    """How often one warning has occurred since `since`, a time of the wall clock."""
+
     since: float
     count: int = 0
 
@@ -47,10 +54,15 @@ class _Handler(logging.StreamHandler):  # type: ignore[type-arg]  # of standard 
             self.handleError(record)
 
     def _count(self, text: str, now: float) -> int | None:
-        """Return None to omit this warning, or else the number of omitted ones before it."""
-        repeats, omitted = self._warnings.pop(text, None) or _Repeats(now), 0
+        """Count a warning. Return None if it must be omitted.
+
+        Otherwise return the number of omitted repetitions that its line must report.
+        """
+        repeats = self._warnings.pop(text, None) or _Repeats(now)
+        omitted = 0
         if not 0 <= now - repeats.since < _REPEAT_SECONDS:
-            repeats, omitted = _Repeats(now), max(repeats.count - _MAX_REPEATS, 0)
+            omitted = max(repeats.count - _MAX_REPEATS, 0)
+            repeats = _Repeats(now)
         repeats.count += 1
         self._warnings[text] = repeats
         if len(self._warnings) > _MAX_WARNINGS:

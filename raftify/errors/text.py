@@ -1,4 +1,8 @@
-"""Converts text from other programs so that it cannot control a terminal or forge a log line."""
+"""Prepares text for messages and logs: safe lines, durations, and lists of addresses.
+
+Many messages quote text from another program. That text must not control a terminal, forge a log
+line or have any length. `printable`, `short_line` and `line_logger` ensure this.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +10,13 @@ import logging
 import re
 from typing import Any, Final, cast
 
-#: An error is sent in gRPC's trailing metadata, which is limited to 8 KiB by default, and again in
-#: the status details, where a byte can take three.
+#: The message of an error must fit into gRPC's trailing metadata, which has 8 KiB by default. It is
+#: sent there twice: in the encoded error, and in the status details, where gRPC can escape each
+#: byte as three bytes.
 _MAX_ERROR_BYTES: Final = 1000
 _MAX_LOG_BYTES: Final = 4000
-#: Stands for the caller's timeout in a message. It is readable for clients in other languages.
+#: Stands for the caller's timeout in a message; see `raftify.errors.timeouts`. It consists of plain
+#: words, because clients in other languages show the message without replacing it.
 IN_TIME: Final = "within the timeout"
 
 
@@ -65,7 +71,11 @@ def line_logger(logger: logging.Logger) -> logging.Logger:
 
 
 def group_addresses(texts: dict[str, str]) -> list[tuple[str, str]]:
-    """Return pairs of addresses and their text. Texts that differ only in the address are one."""
+    """Return pairs of addresses and their text, for a message about several addresses.
+
+    Addresses whose texts differ only in the address share one pair, such as
+    ("a:1, b:1", "cannot connect to each address").
+    """
     groups: dict[str, list[str]] = {}
     for address, text in texts.items():
         shared = re.sub(rf"(?<![\w.-]){re.escape(address)}(?!\d)", "each address", text)

@@ -1,7 +1,12 @@
-"""Relates the timeout of a step, which had only the remaining time, to that of its caller.
+"""Makes the message of a timeout name the timeout that the user has set.
 
-A message has `IN_TIME` in place of the number, and `str` inserts the timeout of the error. An
-error is sent and quoted as `without_timeout(error)`, so that the outermost call decides.
+A call with a timeout of 5 s can spend 2 s on finding the leader. The leader then gets 3 s, and its
+message "no response within 3 s" would name a number that the user has never set.
+
+So a message contains the words `IN_TIME` in place of the number, and the error has the number in a
+separate attribute. `str` joins them. Each enclosing call replaces the number with `name_timeout`,
+so the outermost call decides. Code that sends an error, or quotes it in another error, uses
+`without_timeout`, so that the number can still be replaced.
 """
 
 from __future__ import annotations
@@ -16,13 +21,15 @@ from raftify.errors.text import IN_TIME
 E = TypeVar("E", bound=Exception)
 
 #: A node ends a call a moment before the caller's deadline, and so does a member that forwards it.
+#: So a timeout within these seconds before the deadline has used all of the caller's time.
 _LAST_SECONDS: Final = 0.25
 
 
 def has_used_timeout(error: Exception, seconds_left: float) -> bool:
     """Return True if an attempt has ended at the caller's deadline, so it must be the last one.
 
-    The request may have blocked the leader. Another attempt could only block the next one.
+    The request may have blocked the leader. Another attempt would have no time to succeed, but
+    could block the next leader, too.
     """
     return isinstance(error, DeadlineExceeded) and seconds_left < _LAST_SECONDS
 
@@ -47,7 +54,7 @@ def without_timeout(error: BaseException) -> str:
 
 @contextmanager
 def naming_timeout(timeout: float) -> Iterator[None]:
-    """Apply `name_timeout` to an error of the block. It is too slow for the path of an entry."""
+    """Apply `name_timeout` to an error of the block. This is too slow for each proposal."""
     try:
         yield
     except RaftifyError as error:

@@ -1,8 +1,31 @@
 """The replicated clocks and client sessions (thesis section 6.3): their entries and their state.
 
+A caller that has lost a response repeats its request, so the log can contain the request twice.
+The state machine must receive it only once. And all members must forget an unused session at the
+same log index, so they need a clock in the log. Decision 28 has the reasons for the design.
+
 An entry that begins with `SESSION_PREFIX` has a header before the data for the state machine. The
-caller writes the session part of the header. The member that receives the entry from the caller
-writes the owner. The leader writes the time when it appends the entry. Decision 28 has the reasons.
+caller writes the session id and the number of the request. The member that receives the entry from
+the caller writes the *owner*, which identifies the caller. The leader writes the *stamp* with its
+clocks when it appends the entry. Special session ids mark an entry that creates a session, one that
+only advances the clocks, and one that only the leader can propose.
+
+Each member has a `SessionTable`, which reads the header before `apply`. For example, index 7 has
+request 3 of a session. The table passes the data to `apply`, and stores the result. Index 9 has
+request 3 again. The table returns the stored result, and `apply` is not called. Request 4 says that
+the caller waits for no number below 4. This *confirms* request 3, and its result is deleted.
+
+The table is stored at the beginning of a snapshot file, before the data of the state machine.
+
+Invariants:
+
+- `apply` receives each request of a session at most once. After its result was dropped or its
+  session was removed, a repetition gets an error.
+- Whether a request is applied never depends on the content or size of a result, because results can
+  differ between members. So the limits count requests in *slots*, and large results in bytes.
+- A session is visible only to its owner. An owner that reaches a limit loses only its own oldest
+  sessions or results.
+- The clocks never go back. Sessions expire by the elapsed time, which no wall clock influences.
 """
 
 from __future__ import annotations
@@ -44,13 +67,14 @@ if TYPE_CHECKING:
 
 #: No UTF-8 text and no MessagePack value begins with these bytes.
 SESSION_PREFIX: Final = b"\xc1raftify"
-#: The prefix; whether the leader proposed the entry; its wall clock, and the time since its
-#: previous stamp, in microseconds; a checksum of its cluster's UID. The numbers are 0 in all but
-#: the first entry of a batch.
+#: The leader's part of the header: the prefix; whether the leader proposed the entry; the leader's
+#: wall clock, and the time since its previous stamp, in microseconds; a checksum of the cluster's
+#: UID. The three numbers are 0 in all but the first entry of a batch.
 STAMP: Final = Struct("<8s?QQI")
-#: An empty stamp and owner; the session id; the number of the request; the session's lowest pending
-#: number.
+#: The header as the caller writes it: the prefix; space for the stamp and the owner; the session
+#: id; the number of the request; the lowest number whose result the caller still needs.
 REQUEST: Final = Struct("<8s29xQQQ")
+#: The complete header, as the table reads it.
 _HEADER: Final = Struct("<8x?QQI8sQQQ")
 _OWNER_END: Final = STAMP.size + 8
 _HEADER_BYTES: Final = _HEADER.size
@@ -63,21 +87,23 @@ OPEN_ENTRY: Final = REQUEST.pack(SESSION_PREFIX, _OPEN, 0, 0)
 CLOCK_ENTRY: Final = REQUEST.pack(SESSION_PREFIX, _TICK, 0, 0)
 #: Precedes data that only the leader can propose; see `AbstractStateMachine.entry_is_from_leader`.
 LEADER_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 0, 0)
-#: The same for an entry that may use a part of the storage reserve.
+#: Like `LEADER_HEADER`, for an entry that may use a part of the storage reserve.
 RESERVE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 1, 0)
 
 # These limits are not settings, because they must be equal on all members.
 #: The highest distance between the number of a request and the session's lowest pending number.
 _MAX_PENDING: Final = 65_536
-#: A request takes one slot until it is confirmed. A slot has at most 320 bytes of memory, with a
-#: small result. So all slots have 80 MiB.
+#: A request takes one slot until it is confirmed. A slot needs at most 320 bytes of memory,
+#: including a small result. So all slots need at most 80 MiB.
 _MAX_SLOTS: Final = 262_144
+#: The slots that a session takes without its requests.
 _SESSION_SLOTS: Final = 4
+#: A result up to this size is small, and is never dropped. `NO_RESULT` must be small.
 _SMALL_RESULT_BYTES: Final = 128
 #: The bytes that each large result counts beside its data.
 _RESULT_OVERHEAD: Final = 256
-#: So many new sessions of an owner are removed only after its used ones. Otherwise concurrent
-#: registrations would remove each other before their first request.
+#: An owner with more new sessions than this loses these first. Otherwise it loses its used sessions
+#: first, so that concurrent registrations do not remove each other before their first request.
 _NEW_SESSIONS: Final = 1024
 MICROSECONDS: Final = 1_000_000
 
@@ -112,8 +138,8 @@ _INVALID: Final = Rejection.of(
 )
 _EXPIRED: Final = Rejection.of(session_expired())
 _TOO_MANY: Final = Rejection.of(too_many_sessions())
-#: For a request that the caller has given up, whose result was dropped, or that a persistent state
-#: machine applied earlier.
+#: The answer to a repeated request without a stored result. The result was large and was dropped,
+#: or the caller has confirmed the request, or a persistent state machine applied it before a start.
 NO_RESULT: Final = Rejection.of(result_dropped())
 
 
@@ -131,8 +157,11 @@ def with_owner(entry: bytes, owner: bytes) -> bytes:
 @dataclass(slots=True, eq=False)
 class _Session:
     owner: _Owner
+    #: The elapsed time of the last request or of the registration, in microseconds.
     last_used: int
+    #: The requests below this number are confirmed, and are never applied again.
     lowest_pending: int = 0
+    #: The results of the unconfirmed requests, by number. `NO_RESULT` replaces a dropped result.
     results: dict[int, bytes] = field(default_factory=dict)
     large_bytes: int = 0
 
@@ -141,9 +170,11 @@ class _Session:
 class _Owner:
     """The sessions of one caller. Each `OrderedDict` begins with its oldest item."""
 
-    #: The sessions without a request, and the others.
+    #: The sessions that have made no request yet, by id.
     new: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
+    #: The other sessions, in the order of their last request.
     used: OrderedDict[int, _Session] = field(default_factory=OrderedDict)
+    #: The slots of all these sessions and of their unconfirmed requests.
     slots: int = 0
     #: The counted size of each large result, by its session and number.
     large: OrderedDict[tuple[_Session, int], int] = field(default_factory=OrderedDict)
@@ -151,22 +182,26 @@ class _Owner:
 
 
 class SessionTable:
-    """The part of the replicated state that the framework keeps for `machine`.
+    """The sessions and the clocks of `machine`. They are a part of the replicated state.
 
     An owner may use as many slots, and as many bytes for large results, as remain free (Choudhury
     and Hahne, "Dynamic queue length thresholds", 1998). Above that it loses its oldest sessions or
     results. So one owner takes at most half of a limit, and removes nothing of another owner.
-
-    Invariant: whether a request is applied never depends on the content or size of a result,
-    because results can differ between members. So the slots do not depend on them either.
     """
 
     def __init__(self, machine: AbstractStateMachine) -> None:
         self._machine = machine
-        self._time = self._elapsed = self._cluster = self._recoveries = 0
+        #: The highest wall clock of all stamps, and the sum of their intervals, in microseconds.
+        self._time = self._elapsed = 0
+        #: The checksum of the cluster's UID in the last stamp.
+        self._cluster = 0
+        #: How often that checksum has changed. A recovery or a restore changes the UID.
+        self._recoveries = 0
         self._owners: dict[bytes, _Owner] = {}
+        #: The sessions, the slots and the bytes of large results, of all owners together.
         self._count = self._slots = self._large_bytes = 0
-        #: Where `finish` stores the result.
+        #: The session and the number of the request between `begin` and `finish`. The session is
+        #: None for an entry of the leader.
         self._session: _Session | None = None
         self._number = 0
         #: The result of the entry for which `begin` returned None.
@@ -188,7 +223,8 @@ class SessionTable:
         if time:
             self._advance(time, delta, cluster)
         if session_id == _LEADER and by_leader:
-            self._session, self._machine.entry_is_from_leader = None, True
+            self._session = None
+            self._machine.entry_is_from_leader = True
             return entry[_HEADER_BYTES:]
         owner = self._owners.get(name)
         if owner is not None and session_id in owner.new:
@@ -227,7 +263,10 @@ class SessionTable:
             session.results[self._number] = NO_RESULT
 
     def omit(self, entry: bytes) -> bytes:
-        """Process any entry that the state machine applied earlier. Return the caller's result."""
+        """Update only the table, for an entry that a persistent state machine has stored already.
+
+        Return the result of the entry. That of `apply` is unknown, so `NO_RESULT` replaces it.
+        """
         if not entry.startswith(SESSION_PREFIX):
             return b""
         if self.begin(entry) is None:
@@ -236,6 +275,7 @@ class SessionTable:
         return NO_RESULT
 
     def _without_session(self, name: bytes, session_id: int) -> bytes:
+        """Return the result of an entry whose session does not exist. `_OPEN` creates one."""
         if session_id != _OPEN:
             return {_TICK: b"", _LEADER: _INVALID}.get(session_id, _EXPIRED)
         owner = self._owners.get(name) or _Owner()
@@ -251,10 +291,12 @@ class SessionTable:
         return new_id
 
     def _advance(self, time: int, delta: int, cluster: int) -> None:
+        """Apply a stamp to the clocks. Once in each `EXPIRY_INTERVAL`, remove expired sessions."""
         if self._time and cluster != self._cluster:
             self._recoveries += 1
         self._cluster = cluster
-        before, interval = self._elapsed, EXPIRY_INTERVAL * MICROSECONDS
+        before = self._elapsed
+        interval = EXPIRY_INTERVAL * MICROSECONDS
         self._set_clocks(max(self._time, time), before + delta)
         if self._elapsed // interval > before // interval:
             oldest = self._elapsed - SESSION_TTL * MICROSECONDS
@@ -280,7 +322,11 @@ class SessionTable:
         return session
 
     def _free_slots(self, owner: _Owner, slots: int, *, keep: int) -> bool:
-        """Remove sessions of `owner`, except `keep` used ones. Return True if `slots` fit then."""
+        """Remove old sessions of `owner` until it may take `slots` more. Return False if it cannot.
+
+        The `keep` most recently used sessions stay. The new slots count twice in the condition,
+        because they increase the owner's use and decrease the free slots.
+        """
         while owner.slots + self._slots + 2 * slots > _MAX_SLOTS:
             if len(owner.used) > keep and len(owner.new) <= _NEW_SESSIONS:
                 self._remove_oldest(owner.used)
@@ -298,7 +344,10 @@ class SessionTable:
         self._count -= 1
 
     def _confirm(self, session: _Session, lowest: int) -> None:
-        """Remove the results below `lowest`. A client can send any value."""
+        """Remove the results below `lowest`.
+
+        A client can send any value, so the work depends on the stored results, not on `lowest`.
+        """
         results, first = session.results, session.lowest_pending
         session.lowest_pending = lowest
         numbers: Iterable[int]
@@ -316,8 +365,12 @@ class SessionTable:
                     self._uncount_large(session, number)
 
     def _free_bytes(self, session: _Session, size: int) -> bool:
-        """Drop the owner's oldest large results until `size` bytes fit. Else return False."""
+        """Drop the owner's oldest large results until `size` more bytes fit into its share.
+
+        Return False, and drop nothing, if the new result exceeds the share or the session's limit.
+        """
         owner = session.owner
+        # The owner's share is half of the bytes that the other owners have left.
         share = (MAX_TOTAL_BYTES - self._large_bytes + owner.large_bytes) // 2
         if size > share or session.large_bytes + size > MAX_SESSION_BYTES:
             return False
@@ -377,7 +430,8 @@ class SessionTable:
         self._cluster, self._recoveries = wire.cluster, wire.recoveries
         self._set_clocks(wire.time, wire.elapsed)
         self._machine.entry_is_from_leader = False
-        self._owners, self._count, self._slots, self._large_bytes = {}, 0, 0, 0
+        self._owners = {}
+        self._count = self._slots = self._large_bytes = 0
         large: list[tuple[int, _Session, int]] = []
         for one in wire.sessions:
             name = one.owner.to_bytes(8)
@@ -390,6 +444,7 @@ class SessionTable:
                 if len(value) > _SMALL_RESULT_BYTES:
                     large.append((result.position, session, result.number))
             (owner.used if one.is_used else owner.new)[one.id] = self._count_session(session)
+        # Restore the order of the large results, which decides which one is dropped first.
         for _, session, number in sorted(large, key=lambda item: item[0]):
             self._count_large(session, number)
 

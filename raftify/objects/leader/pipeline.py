@@ -1,7 +1,34 @@
 """Pipeline: takes the requests on the leader, has them executed, and appends their entries.
 
-A request passes five steps: admit (`request`), execute (`Executor.run`), append, apply (`Replica`),
-and the answer (`_on_applied`). The next batch is executed while earlier ones are replicated.
+The leader runs a command before its entry is committed. If the next command waited for that
+commit, the cluster would run one command for each round trip. So the pipeline has batches of
+requests executed while up to three earlier entries are being replicated. A batch reads the changes
+of these entries from the executor's *overlay*. But an entry can be refused, and then the results of
+all later batches are invalid, too.
+
+A request waits in a queue. `Executor` runs it in a batch, on a thread or in a child process. The
+pipeline appends one entry for the batch, and answers the callers when this node has applied it.
+The steps of timers and effects have a second queue, and share the batches with the requests.
+
+For example, the entries A and B are appended, and B has read the changes of A. The log refuses A.
+`apply` then rejects B, because B names A as its base. The pipeline waits until both have failed,
+and returns their requests to the front of the queue. The next batch starts with an empty overlay,
+and runs the requests again. The callers notice only a delay.
+
+`lead` runs for one term. If the store lacks the shape of the class or the UID of the cluster, the
+first entry stores them. At the end of the term, the queued requests fail with NotLeader, so their
+callers go to the next leader. A command that exceeds its time limit is abandoned, and its batch
+runs again with a stored failure in its place.
+
+Invariants:
+
+- A caller gets a result only after `apply` has accepted its entry, also if the command has raised.
+  Otherwise a deposed leader could answer from an old state. Only a batch that has nothing but
+  refusals by the quota and searches for jobs that found none needs no entry.
+- An entry is appended once. After a refusal, its requests are executed again. If the outcome of the
+  entry is unknown, or another execution cannot help, the callers get the error instead.
+- One batch is executed at a time. A new term waits for the batch of an earlier term.
+- A command that exceeds its time limit is not sent to the next leader, which it would block, too.
 """
 
 from __future__ import annotations
@@ -46,26 +73,29 @@ from raftify.raft.wire.problem import Problem
 #: Seconds for a command without a `time_limit`. It is shorter than the default timeout of a call,
 #: so that the caller learns the cause, and the commands behind it still succeed.
 DEFAULT_TIME_LIMIT: Final = 5.0
+#: The highest number of requests in one `ExecutorJob`, without the steps of timers and effects.
 _MAX_REQUESTS: Final = 512
-#: A job takes no further request above this size. It is copied to the child process, although the
-#: executor may run only its first request.
+#: An `ExecutorJob` takes no further request above this size in bytes. All of it is copied to the
+#: child process, although the executor may run only its first request.
 _JOB_BYTES: Final = 1 << 20
-#: After requests of this size, those whose deadline has passed are removed from the whole queue.
-#: The Raft layer counts only the others. Each request needs `_CALL_BYTES` beside its data.
+#: Each time that this many bytes have been queued, the requests whose deadline has passed are
+#: removed. The limits of the Raft layer do not count them, so they could fill the memory.
 _SWEEP_BYTES: Final = 4 << 20
+#: The memory of a queued request beside its data.
 _CALL_BYTES: Final = 512
-#: The number of entries that are not applied yet. It limits the bytes of the overlay, too.
+#: The highest number of appended entries that are not applied yet. It also limits the overlay.
 _MAX_ENTRIES: Final = 4
-#: Seconds after an entry in which the next batch can wait for more requests. Without a limit, the
+#: Seconds after an append in which the next batch can wait for more requests. Without a limit, the
 #: calls of a cluster with distant members would wait for a further round trip.
 _GATHER_SECONDS: Final = 0.02
-#: Seconds between two checks of a condition without an event: a time limit, the role, the store.
+#: Seconds between two checks of the conditions that have no event: the time limit of a command,
+#: the role of the node, and whether the store is usable.
 _CHECK_INTERVAL: Final = 0.05
 #: Seconds before requests are executed again after a refused entry.
 _RESET_DELAY: Final = 0.01
-#: Seconds without transactions that enlarge the data, after the quota has refused an entry.
+#: After the quota has refused an entry, commands that enlarge the data fail for these seconds.
 _QUOTA_SECONDS: Final = 0.5
-#: Seconds after the last use of a large field until its warning ends. It may be small again.
+#: Seconds after the last use of a large field until its warning ends. The field may be small again.
 WARNING_SECONDS: Final = 600.0
 #: Seconds between two log lines about failed jobs.
 _JOB_FAILURE_INTERVAL: Final = 10.0
@@ -75,23 +105,20 @@ _Call = tuple[asyncio.Future[bytes], Request]
 
 @dataclass(slots=True, eq=False)
 class _Appended:
-    """An entry that was passed to the log. `is_refused`: it will never take effect."""
+    """An entry that was passed to the log, with the calls that wait for it."""
 
     batch: Batch
     calls: list[_Call]
+    #: The append has failed. The calls that have not got its error are executed again.
     is_refused: bool = False
 
 
 class Pipeline:
     """Executes requests while this node leads.
 
-    Invariants:
-        A caller gets a result only after `apply` has accepted its entry, also an exception.
-        Otherwise a deposed leader could answer from an old state.
-        An entry is appended once. After a refusal, its requests are executed again.
-
     Args:
         clocks: returns the wall clock and a monotonic clock, in seconds.
+        starts_jobs: the leader runs the scheduler of timers and effects.
     """
 
     def __init__(
@@ -117,22 +144,31 @@ class Pipeline:
         self._loop = asyncio.get_running_loop()
         self._queue: deque[_Call] = deque()
         self._unswept_bytes = 0
-        #: The steps of jobs. They take turns with the requests, so that neither waits for long.
+        #: The steps of timers and effects. A batch may end before its last request. So the steps
+        #: and the requests alternate at the beginning of a batch, and neither waits for long.
         self._steps: deque[_Call] = deque()
         self._are_steps_first = False
+        #: The entries of this term that are not applied yet, oldest first.
         self._appended: list[_Appended] = []
+        #: Wakes `lead` when a request arrives, or an entry is applied or refused.
         self._changed = asyncio.Event()
-        #: It is never reset, so that no two executions have the same id.
+        #: Numbers the executions. It is never reset, so that no two entries have the same id.
         self._counter = itertools.count(1)
+        #: The running or the last execution.
         self._job: asyncio.Future[Batch] | None = None
         self._time_limit: _TimeLimit | None = None
         self._role_check: asyncio.TimerHandle | None = None
+        #: `lead` is running. It starts a moment after the node has become leader.
         self._is_leading = False
         #: The overlay has changes that may never be applied.
         self._must_reset = False
         self._cluster_uid = self._restore_id = ""
-        self._elapsed_offset = self._gather_until = 0.0
+        #: The seconds that convert the monotonic clock to the elapsed time of the cluster.
+        self._elapsed_offset = 0.0
+        # Times of the event loop; see `_GATHER_SECONDS`, `_QUOTA_SECONDS`, `_JOB_FAILURE_INTERVAL`.
+        self._gather_until = 0.0
         self._no_space_until = self._no_job_failure_log_until = 0.0
+        #: For each large field, the timer that ends its warning.
         self._warning_ends: dict[str, asyncio.TimerHandle] = {}
 
     def close(self) -> None:
@@ -144,7 +180,10 @@ class Pipeline:
     # -- admit ------------------------------------------------------------------------------
 
     def request(self, data: bytes, owner: bytes) -> asyncio.Future[bytes]:
-        """Queue the request of a `Session`. The Raft layer limits their number and their time."""
+        """Queue the request of a `Session`, and return the future of its result.
+
+        The Raft layer limits the number of waiting requests, and ends each one at its deadline.
+        """
         return self._admit(self._queue, Request(data, *self._clocks(), owner=owner))
 
     def submit(self, step: JobStep) -> asyncio.Future[bytes]:
@@ -153,6 +192,7 @@ class Pipeline:
         return self._admit(self._steps, request)
 
     def _job_clocks(self) -> tuple[float, float]:
+        """Return the wall clock and the elapsed time of the cluster, in seconds."""
         time, monotonic = self._clocks()
         return time, monotonic + self._elapsed_offset
 
@@ -173,7 +213,10 @@ class Pipeline:
         return future
 
     def _check_role(self) -> None:
-        """A new leader can lose its role before `lead` is called."""
+        """Refuse the queued requests if this node does not lead. Repeat this until `lead` runs.
+
+        A new leader can lose its role before `lead` is called. Nothing else would answer them then.
+        """
         self._role_check = None
         if not self._raft.is_leader():
             self._refuse_queued(NotLeader())
@@ -187,7 +230,8 @@ class Pipeline:
 
     def _take(self) -> list[_Call]:
         """Return the requests and steps for the next batch."""
-        queue, size = self._queue, 0
+        queue = self._queue
+        size = 0
         calls: list[_Call] = []
         for _ in range(min(len(queue), _MAX_REQUESTS)):
             calls.append(call := queue.popleft())
@@ -200,6 +244,7 @@ class Pipeline:
         return [call for call in calls if not call[0].done()]
 
     def _put_back(self, calls: list[_Call]) -> None:
+        """Return `calls` to the front of their queues, in their order."""
         for call in reversed(calls):
             (self._steps if call[1].is_step else self._queue).appendleft(call)
 
@@ -212,7 +257,7 @@ class Pipeline:
         scheduling: asyncio.Task[None] | None = None
         try:
             if self._job is not None:
-                await asyncio.wait([self._job])  # of an earlier term
+                await asyncio.wait([self._job])  # an execution of an earlier term may still run
             await self._wait_for_store()
             membership = self._raft.metrics().membership
             self._cluster_uid, self._restore_id = membership.cluster_uid, membership.restore_id
@@ -237,7 +282,9 @@ class Pipeline:
     def _keep_blocking_requests(self) -> None:
         """Do not send a command that exceeds its time limit to the next leader.
 
-        Its caller gets a timeout, because only an entry can make the failure final.
+        A slow command stays here until its execution ends. If it has kept its limit, its caller
+        gets NotLeader like all others. Otherwise the caller gets no answer and times out: only an
+        entry could make the failure final, and this node can no longer append one.
         """
 
         def release(call: _Call, _job: object) -> None:
@@ -251,6 +298,7 @@ class Pipeline:
                 self._job.add_done_callback(partial(release, call))
 
     def _has_started(self) -> bool:
+        """Return True if the store has the UID of this cluster, and has counted all recoveries."""
         head, recoveries = self._replica.head, self._replica.entry_recoveries
         return head.cluster_uid == self._cluster_uid and head.recoveries >= recoveries
 
@@ -265,9 +313,14 @@ class Pipeline:
             self.shapes.fail(batch.shape_failure)
 
     async def _execute_until_refused(self, leadership: Leadership) -> None:
-        is_reset, self._must_reset = True, False
+        """Execute and append batches until an entry is refused, or an execution or the store fails.
+
+        The first batch empties the overlay.
+        """
+        is_reset = True
+        self._must_reset = False
         while not self._must_reset and self._replica.is_usable:
-            # After a transfer, `lead` is cancelled a moment later than the pause ends.
+            # The role is checked, because `lead` is cancelled only a moment after a transfer ends.
             has_work = self._queue or self._steps
             if not has_work or len(self._appended) >= _MAX_ENTRIES or not self._raft.is_leader():
                 self._changed.clear()
@@ -281,15 +334,17 @@ class Pipeline:
                 continue
             if not (calls := self._take()):
                 continue
-            count = 0
+            count = 0  # the executor may answer only the first calls
             try:
                 batch = await self._execute(leadership, [r for _, r in calls], is_reset=is_reset)
                 if batch is None or self._must_reset:
                     return
-                count, is_reset = len(batch.results), False
+                count = len(batch.results)
+                is_reset = False
                 self._append(leadership, batch, calls[:count])
             except Exception:
-                # The callers would repeat these requests, and stop all others each time.
+                # `Rejected` ends these calls. Their repetitions would cause the same failure, and
+                # delay all other requests each time.
                 self._logger.exception("failed to execute %d requests", len(calls))
                 _fail(calls, Rejected("the leader failed to execute the request: see its log"))
                 return
@@ -297,16 +352,19 @@ class Pipeline:
                 self._put_back(calls[count:])
 
     def _should_gather(self) -> bool:
-        """Return True while the next batch is smaller than those that are being replicated.
+        """Return True if the next batch should wait for more requests.
 
-        An entry costs the members as much as 50 small commands. If each request started one,
-        16 callers would form four groups instead of two. A single caller never waits.
+        It waits while fewer requests are queued than are being replicated. An entry costs the
+        members as much as 50 small commands, so few large entries are faster than many small ones.
+        With this rule, 16 callers share two entries in flight instead of four. A single caller
+        never waits, because nothing is being replicated when its request arrives.
         """
         if self._steps or self._loop.time() >= self._gather_until:
             return False
         return len(self._queue) < min(sum(len(a.calls) for a in self._appended), _MAX_REQUESTS)
 
     async def _gather(self) -> None:
+        """Wait for a new request or the end of an entry, at most until `_gather_until`."""
         self._changed.clear()
         try:
             async with asyncio.timeout_at(self._gather_until):
@@ -317,7 +375,7 @@ class Pipeline:
     async def _execute(
         self, leadership: Leadership, requests: list[Request], *, is_reset: bool
     ) -> Batch | None:
-        """Run a job. Return None if it has no entry, because it was ended or the store failed."""
+        """Have `requests` executed. Return None if that was abandoned, or the store has failed."""
         has_space = self._loop.time() >= self._no_space_until
         job = ExecutorJob(
             (leadership.term, next(self._counter)),
@@ -346,7 +404,7 @@ class Pipeline:
             self._changed.clear()
             await self._changed.wait()
         if self._appended or self._job is None or self._job.cancelled() or self._job.exception():
-            await asyncio.sleep(_RESET_DELAY)
+            await asyncio.sleep(_RESET_DELAY)  # a lasting failure must not cause a busy loop
         self._requeue_refused()
         self._appended = []
         await self._wait_for_store()
@@ -364,6 +422,7 @@ class Pipeline:
     # -- append and answer ------------------------------------------------------------------
 
     def _append(self, leadership: Leadership, batch: Batch, calls: list[_Call]) -> None:
+        """Append the entry of `batch`. If it has none, answer `calls` at once."""
         if batch.large_field:
             self._warn(batch.large_field)
         if not batch.entry:
@@ -394,7 +453,9 @@ class Pipeline:
             )  # fmt: skip
 
     def _on_applied(self, appended: _Appended, future: asyncio.Future[bytes]) -> None:
+        """Answer the calls of an applied entry. After a failure, fail them or prepare a reset."""
         error = NodeStopped("the node stopped") if future.cancelled() else future.exception()
+        # The entry is not in the list if its term has ended.
         is_current = appended in self._appended
         self._changed.set()
         if error is None:
@@ -407,12 +468,13 @@ class Pipeline:
                 self._appended.remove(appended)
             return
         if isinstance(error, QuotaExceeded) and appended.batch.enlarges:
+            # The next execution refuses only the commands that enlarge the data.
             self._no_space_until = self._loop.time() + _QUOTA_SECONDS
         elif isinstance(error, QuotaExceeded | ProposalTooLarge) or not isinstance(error, Rejected):
             # Another execution would not help, or the entry may still take effect.
             _fail(appended.calls, error)
             if not appended.calls and isinstance(error, QuotaExceeded):
-                self._refuse_queued(error)  # they wait for the entry with the shape
+                self._refuse_queued(error)  # the queued calls need this first entry of the term
         if is_current:
             appended.is_refused = self._must_reset = True
         else:
@@ -420,9 +482,10 @@ class Pipeline:
 
 
 class _TimeLimit:
-    """Cancels the future of a job if one command takes too long, and marks its request as failed.
+    """Abandons an execution if one command takes too long, and marks its request as failed.
 
-    It counts its own checks, so that a pause of the whole process does not count.
+    A timer checks which request is running. The time of a request is the number of these checks
+    times their interval. A clock would also count a pause of the whole process.
     """
 
     def __init__(
@@ -436,7 +499,10 @@ class _TimeLimit:
         self._runner = runner
         self._future = future
         self._requests = requests
-        self._position, self._seconds = IDLE, 0.0
+        #: The index of the request that was running at the last check, or `IDLE`.
+        self._position = IDLE
+        #: The seconds for which the checks have found that position.
+        self._seconds = 0.0
         self._timer = future.get_loop().call_later(_CHECK_INTERVAL, self._check)
         future.add_done_callback(self._end)
 
@@ -447,9 +513,10 @@ class _TimeLimit:
 
     def _end(self, future: asyncio.Future[Batch]) -> None:
         self._timer.cancel()
-        self._requests, self._position = [], IDLE
+        self._requests = []
+        self._position = IDLE
         if not future.cancelled():
-            future.exception()  # after the end of `lead`, asyncio would log it
+            future.exception()  # asyncio would log it as never retrieved if `lead` has ended
 
     def _check(self) -> None:
         if self._future.done():
@@ -472,6 +539,7 @@ class _TimeLimit:
         self._timer = self._future.get_loop().call_later(_CHECK_INTERVAL, self._check)
 
     def _limit_of(self, request: Request) -> tuple[str, float]:
+        """Return the name of the request's command for messages, and its time limit in seconds."""
         with suppress(RaftifyError, KeyError):
             name = ""
             if request.is_step and isinstance(step := decode_step(request.data), RunTimer):

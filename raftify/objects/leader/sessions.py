@@ -1,7 +1,26 @@
-"""The sessions of the callers, as records (thesis section 6.3).
+"""Sessions: lets the leader run a repeated command only once (thesis section 6.3).
 
-They are written in the entry of their commands. If `apply` rejects that entry, its results are not
-stored either, so the requests can run again.
+A caller that has lost a response repeats its request with the same session id and number. The
+`SessionTable` of a state machine filters repetitions when it applies an entry. That is too late
+here, because the leader runs a command before its entry exists. So the sessions and their results
+are records in the store, and the executor asks `Sessions` before it runs a command.
+
+One `Sessions` object exists for each batch. `finish` returns the changed records, which become a
+part of the batch's entry. For example, request 3 runs, and its entry has the changes of the command
+and the result. If `apply` accepts that entry, a repetition gets the stored result, also from the
+next leader. If the entry is lost or rejected, so is the result, and the repetition runs again.
+
+Each request names the lowest number for which its caller still waits. This *confirms* the lower
+numbers, and their results are deleted. Unused sessions expire: each entry can continue a search for
+them by a small step.
+
+Invariants:
+
+- The changes of a command and its result are in the same entry.
+- A request takes effect at most once, whatever results are stored. A large result that does not fit
+  is dropped, but its number stays. A repetition then gets `Refusal.NO_RESULT`, and does not run.
+- A session belongs to an *owner*, which identifies the caller. An owner may use as much of each
+  limit as remains free. So one owner takes at most half, and removes nothing of another owner.
 """
 
 from __future__ import annotations
@@ -32,26 +51,30 @@ from raftify.errors.sessions import (
 )
 from raftify.objects.store.records import SESSIONS, Changes, Reader, after_prefix
 
-#: The number of sessions that one entry examines, so that a search delays no command.
+#: The number of sessions that one step of a search examines. It is small, because commands wait.
 _SEARCH_STEP: Final = 64
-#: The highest number of a request. The next one is stored, and must fit into 64 bits.
+#: The highest number of a request. `_Session.unused` stores this number plus 1 in 64 bits.
 MAX_NUMBER: Final = 2**64 - 2
 MAX_SESSIONS: Final = 65_536
+#: A result up to this size is small, and is never dropped.
 _SMALL_RESULT_BYTES: Final = 256
-#: The limit for all results, with the small ones. A session can have twice `MAX_SESSION_BYTES`.
+#: The limit for all stored results, including the small ones. For one session, that limit is twice
+#: `MAX_SESSION_BYTES`. New requests above these limits are refused.
 MAX_STORED_BYTES: Final = 96 << 20
 #: The bytes that the store needs for a record, without its key and value.
 _RECORD_OVERHEAD: Final = 128
-#: More records are deleted as a range, which keeps the entry small.
+#: Up to this number of confirmed records are deleted one by one. More are deleted as a range, which
+#: keeps the entry small.
 _MAX_SINGLE_DELETIONS: Final = 8
 
-#: `_Totals`.
+#: The key of the record with the `_Totals`.
 _TOTALS: Final = SESSIONS + b"a"
-#: Followed by the 8 bytes of an owner: `_Usage`.
+#: Begins the key of an owner's `_Usage`. The 8 bytes of the owner follow.
 _OWNER: Final = SESSIONS + b"o"
-#: Followed by the name of a session, which is its owner and its id: `_Session`.
+#: Begins the key of a `_Session`. The *name* of the session follows: its owner and its id.
 _SESSION: Final = SESSIONS + b"i"
-#: Followed by the name and the highest number: the results of a session in one entry, by number.
+#: Begins the key of a record with the results of one session in one batch, by number. The name of
+#: the session and the highest of these numbers follow.
 #: One record for each result would double the work of the store.
 _RESULTS: Final = SESSIONS + b"r"
 
@@ -86,33 +109,44 @@ _ERRORS: Final[dict[Refusal, Callable[[], RaftifyError]]] = {
 
 
 class _Usage(Struct, array_like=True):
+    """The number of sessions of an owner, and the stored bytes of their results."""
+
     sessions: int = 0
     result_bytes: int = 0
 
 
 class _Totals(_Usage):
-    #: The next search continues at this key, from this elapsed time.
+    """The usage of all owners together, and the position of the search for expired sessions."""
+
+    #: The next step of the search begins at this key.
     search_key: bytes = _SESSION
+    #: The elapsed time in seconds from which that step is due.
     search_at: float = 0.0
 
 
 class _Session(Struct, array_like=True):
+    #: The elapsed time of the last batch that used the session, in seconds.
     last_used: float
-    #: The caller waits for no result below this number, and has used none from `unused` on.
+    #: The caller waits for no result below this number.
     lowest_pending: int = 0
+    #: No request with this or a higher number has run. Such a request needs no search for a result.
     unused: int = 0
     result_bytes: int = 0
 
 
 @dataclass(slots=True)
 class _Use:
-    """A session during one batch. The result None was dropped."""
+    """A session during one batch. In `new` and `stored`, None stands for a dropped result."""
 
     session: _Session
+    #: `session.lowest_pending` before this batch.
     first_pending: int
-    #: The bytes of `new`. They are already counted in the session, its owner and the totals.
+    #: The bytes of the large results in `new`. They are already counted in the session, its owner
+    #: and the totals.
     new_bytes: int = 0
+    #: The results of this batch, by number.
     new: dict[int, bytes | None] = field(default_factory=dict)
+    #: The results of earlier batches, or None until a request needs them.
     stored: dict[int, bytes | None] | None = None
 
 
@@ -125,10 +159,9 @@ _decode_results: Final = msgpack.Decoder(dict[int, bytes | None]).decode
 class Sessions:
     """The sessions during one batch.
 
-    An owner may use as much of each limit as remains free, like in `SessionTable`. So one owner
-    takes at most half of it, and removes nothing of another owner.
-
-    Invariant: a request runs at most once, whatever results are stored.
+    Args:
+        view: the records, with the changes of all earlier batches.
+        elapsed: the elapsed time of the cluster, in seconds.
     """
 
     def __init__(self, view: Reader, elapsed: float) -> None:
@@ -136,19 +169,23 @@ class Sessions:
         self._elapsed = elapsed
         totals = view.get(_TOTALS)
         self._totals = _Totals() if totals is None else _decode_totals(totals)
+        #: The sessions that this batch has used, by name. None stands for a deleted session.
         self._used: dict[bytes, _Use | None] = {}
         #: The usage of each owner that was needed, and its record before this batch.
         self._owners: dict[bytes, tuple[_Usage, bytes | None]] = {}
         self._changes = Changes()
 
     def open(self, owner: bytes, origin: str) -> bytes | Refusal:
-        """Create a session, and return its id. `origin` must be unique."""
+        """Create a session, and return its id. The id is a hash of `origin`, which must be unique.
+
+        An owner that has reached its limit loses one of its other sessions.
+        """
         new_id = blake2b(origin.encode(), digest_size=8).digest()
         usage, totals = self._usage(owner), self._totals
         if usage.sessions + totals.sessions >= MAX_SESSIONS:
             if not (others := self._others(owner + new_id)):
                 return Refusal.TOO_MANY
-            # A flood consists of sessions without a request.
+            # Prefer a session without a request: a caller that opens too many leaves most unused.
             self._delete(*min(others, key=lambda item: (item[1].unused > 0, item[1].last_used)))
         self._used[owner + new_id] = _Use(_Session(self._elapsed), 0)
         usage.sessions += 1
@@ -156,7 +193,7 @@ class Sessions:
         return new_id
 
     def earlier(self, name: bytes, number: int, lowest_pending: int) -> bytes | Refusal | None:
-        """Return the answer to a request that must not run, or None."""
+        """Return None if the request may run. Otherwise return its stored result, or a refusal."""
         use = self._used.get(name) or self._load(name)
         if use is None:
             return Refusal.EXPIRED
@@ -172,6 +209,7 @@ class Sessions:
                 return Refusal.NO_RESULT if result is None else result
         if session.result_bytes > 2 * MAX_SESSION_BYTES:
             return Refusal.TOO_MANY
+        # Below half of the limit, no owner can use more than remains free.
         if 2 * self._totals.result_bytes > MAX_STORED_BYTES and not self._free_bytes(name):
             return Refusal.TOO_MANY
         return None
@@ -191,7 +229,7 @@ class Sessions:
         elif session.result_bytes + size > MAX_SESSION_BYTES or self._exceeds(
             name, MAX_TOTAL_BYTES - 2 * size
         ):
-            use.new[number] = None
+            use.new[number] = None  # only this attempt gets the result
         else:
             use.new[number] = result
             use.new_bytes += size
@@ -229,8 +267,10 @@ class Sessions:
         return use.stored
 
     def _save(self, name: bytes, use: _Use) -> None:
+        """Add the records of a used session to the changes, and delete its confirmed results."""
         session, records = use.session, self._changes.records
-        prefix, growth = _RESULTS + name, -use.new_bytes
+        prefix = _RESULTS + name
+        growth = -use.new_bytes  # the size of the whole record replaces this estimate
         if session.lowest_pending > use.first_pending:
             low = prefix + use.first_pending.to_bytes(8)
             high = prefix + session.lowest_pending.to_bytes(8)
@@ -276,7 +316,10 @@ class Sessions:
         return not self._exceeds(name, MAX_STORED_BYTES)
 
     def _others(self, name: bytes) -> list[tuple[bytes, _Session]]:
-        """Return some sessions of the same owner. The ids are random, so this is a sample."""
+        """Return some other sessions of the same owner, which this batch has not used.
+
+        They are the sessions whose ids follow that of `name`. Ids are random, so this is a sample.
+        """
         low, middle = _SESSION + name[:8], _SESSION + name
         scan = self._view.scan
         found = chain(scan(middle, after_prefix(low)), scan(low, middle))

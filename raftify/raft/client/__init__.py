@@ -1,7 +1,7 @@
 """Access from a program that is not a member: `create_client` and `RaftServiceClient`.
 
-`endpoints.py` finds the leader, and `leader_call.py` repeats a request. `Raft` shares the
-membership calls and the sessions with the client.
+`endpoints.py` finds the leader, `leader_call.py` repeats a request, and `spread_reads.py` sends
+reads to other members. `Raft` uses `membership.py`, `session.py` and `payloads.py`, too.
 """
 
 from raftify.raft.client.client import RaftServiceClient, create_client

@@ -59,7 +59,8 @@ from raftify.raft.wire.report import Metrics, NodeReport, metrics_fields
 
 T = TypeVar("T")
 
-#: Each stream keeps one call waiting, and a node accepts 400 such calls on a connection.
+#: Each stream keeps one call waiting, and a node accepts 400 such calls on a connection. Half of
+#: them stay free for the other calls of the client.
 MAX_STREAMS_PER_MEMBER: Final = 200
 
 
@@ -86,8 +87,8 @@ def create_client(
         addr: `host:port` of one or more members.
         timeout: default timeout of a call in seconds, including all retries.
         cluster_id: reject nodes of other clusters. By default the first node that answers decides.
-        secret: that of the cluster; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
-        insecure: ignore these variables, to call a cluster without a secret.
+        secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
+        insecure: ignore these two variables, to call a cluster without a secret.
         config: the TLS and message size settings apply to the client.
         connect: opens a connection to a node; for tests.
         source: random source of the retry delays; for tests.
@@ -158,8 +159,9 @@ class RaftServiceClient(MembershipChanges):
         self._attempt_timeout = attempt_timeout
         self._random = source
         self._spread = SpreadReads(endpoints, source) if spread_reads else None
-        #: The addresses that the next stream avoids.
+        #: The addresses at which a stream has failed. New streams avoid them until all have failed.
         self._failed_streams: set[str] = set()
+        #: The number of open streams at each address.
         self._open_streams: Counter[str] = Counter()
 
     def __await__(self) -> Generator[object, None, Self]:
@@ -235,8 +237,8 @@ class RaftServiceClient(MembershipChanges):
 
         Provisional: a minor release can change this method.
 
-        The member sends a message only when the iteration asks for it. It closes the stream after
-        30 s without such a step. Nothing is repeated: after an error, open a new stream with
+        The member sends a message only when the iteration asks for it. It closes the stream if the
+        iteration does not ask for 30 s. Nothing is repeated: after an error, open a new stream with
         `data` that says where to continue. That stream uses another member. A client has at most
         200 streams on each member, so that its other calls do not wait for them.
 
@@ -347,14 +349,14 @@ class RaftServiceClient(MembershipChanges):
         seconds = checked_seconds(timeout, self._timeout)
         endpoints, backoff = self._endpoints, Backoff(self._random)
         started, deadline = endpoints.enter(), Deadline(seconds)
-        #: The response of a node that does not belong to a cluster yet.
+        # The response of a node that does not belong to a cluster yet.
         new_node: ClusterView | None = None
         while deadline.remaining():
             if endpoints.leader is None:
                 await endpoints.find_leader(deadline.remaining())
             for address in endpoints.addresses():
                 view = await endpoints.ask(address, min(deadline.remaining(), PROBE_TIMEOUT))
-                # A slow node answers only the search, whose questions stay open.
+                # A slow node misses this short timeout, but may have answered the search.
                 view = view or endpoints.view_since(address, started)
                 if view is not None and view.membership.peers:
                     return view
@@ -522,6 +524,7 @@ class RaftServiceClient(MembershipChanges):
     # -- requests ---------------------------------------------------------------------------
 
     async def _on_node(self, operation: NodeRequest[T], timeout: float | None) -> T:
+        """Send one request to the node at the client's first address, without a repetition."""
         seconds = checked_seconds(timeout, self._timeout)
         endpoints, address = self._endpoints, self._endpoints.seeds[0]
         deadline = endpoints.enter() + seconds
@@ -541,7 +544,9 @@ class RaftServiceClient(MembershipChanges):
     async def _on_leader(
         self, operation: NodeRequest[T], timeout: float | None, *, repeatable: bool = False
     ) -> T:
-        seconds, endpoints = checked_seconds(timeout, self._timeout), self._endpoints
+        """Send a request to the leader. `LeaderCall` has the rules for repetitions."""
+        seconds = checked_seconds(timeout, self._timeout)
+        endpoints = self._endpoints
         started = endpoints.enter()
         leader, address = endpoints.leader, endpoints.leader_address
         if leader is None:
@@ -583,6 +588,7 @@ class RaftServiceClient(MembershipChanges):
         except DeadlineExceeded as error:
             if not repeatable:
                 raise
+            # After its repetitions, `LeaderCall` says only "no response". Name the request.
             named = DeadlineExceeded(f"{what}: {without_timeout(error)}")
             raise name_timeout(named, timeout) from error
         if isinstance(result, Membership):

@@ -1,4 +1,37 @@
-"""The endpoints of a cluster as a client knows them: addresses, members, leader, connections."""
+"""EndpointTracker: the addresses, the connections and the leader of a cluster, for one client.
+
+A client starts with a few addresses, the *seeds*. It must find the leader, and find the next leader
+after a failure. A machine that is down sends no error, and a slow leader looks the same at first.
+So the tracker uses no fixed time limit to give up a leader. It asks the other members instead.
+
+- **Search.** The tracker sends a *question* (`get_peers`) to each known address, and to each new
+  address in the answers. It uses the node that says that it leads. All calls share one search.
+- **Silent leader.** If no call ends for a moment, the tracker asks the leader. Without an answer,
+  the leader is *silent*, and a search starts. The pending calls keep waiting for the silent leader.
+- **Relay.** If followers reach the leader and the client does not, for example behind a load
+  balancer, the client uses a follower as a *relay*, which forwards the calls. From time to time,
+  the client tries to reach the leader directly again.
+
+For example, node 1 leads, and loses power during a write. After 0.25 s without the end of a call,
+the tracker asks node 1. After a further 0.25 s, node 1 is silent, and searches begin. Node 2 wins
+the election, and new calls go to it. When node 2 has proved its quorum with a read index, the
+tracker closes the connection to node 1. The write then fails with an unknown outcome, long before
+its timeout. If node 1 had only been slow, and had kept its role, the write would have succeeded.
+
+The tracker also keeps the last answer of each address, for error messages. It does not send or
+repeat the requests of the user; `LeaderCall` does that.
+
+Invariants:
+
+- The client belongs to the cluster of the first member that answers. It sends the name and the
+  unique id of this cluster with each later call, and nodes of other clusters reject the call. It
+  changes only to a cluster that was recovered from its own, if a search finds no leader in its own.
+- The connection to a silent leader is not closed because of its silence alone. Another leader must
+  have a quorum.
+- The searches have at most two pending questions for each address, so they do not flood a node.
+- The known addresses are the seeds, those of the newest known membership, and that of the leader.
+- One event loop uses the tracker at a time. The next event loop begins with a new search.
+"""
 
 from __future__ import annotations
 
@@ -24,12 +57,13 @@ from raftify.raft.config import Config
 from raftify.raft.peers import Address, ClusterView, Membership
 from raftify.raft.transport.interface import Handshake, RemoteNode
 
-#: Seconds for which a question stays open at least. It stays open longer while a caller waits.
+#: The shortest timeout of a question in a search, in seconds. The timeout is longer if a caller
+#: waits longer for a leader.
 PROBE_TIMEOUT: Final = 1.0
-#: Seconds without a response after which the client does not wait for a silent node alone. It asks
-#: the other nodes, too.
+#: Seconds without the end of a call until the tracker asks the leader. The leader then has the same
+#: time for its answer, before it counts as silent.
 SILENCE: Final = 0.25
-#: Seconds that a search waits for further answers after the last one.
+#: When a node has answered, the search ends after these seconds without a further answer.
 _ROUND_TIME: Final = 0.05
 #: Seconds after which a client that uses a relay tries to reach the leader itself.
 RELAY_TIME: Final = 10.0
@@ -51,6 +85,8 @@ class Connect(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class _Answer:
+    """The last answer or error of an address. `when` is a time of the event loop."""
+
     when: float
     text: str
     error: RaftifyError | None
@@ -58,61 +94,60 @@ class _Answer:
 
 @dataclass(slots=True)
 class CallCount:
-    """Numbers of calls to the leader in one event loop.
+    """The numbers of started and of ended calls to the leader, in one event loop.
 
-    A call that was never cancelled ends when it is freed, perhaps after the client has changed to
-    the next event loop. It then counts in its own object.
+    An event loop can end without cancelling a call. That call ends when Python frees its coroutine,
+    perhaps while the client uses the next event loop. So each event loop has a separate object.
     """
 
     started: int = 0
     ended: int = 0
+    #: The task `_watch` runs for these calls.
     is_watched: bool = False
 
 
 class EndpointTracker:
-    """Addresses and connections of one client, shared by all its calls.
-
-    The addresses are those that the user gave and those of the newest known membership.
-
-    The client belongs to the cluster of the first node that answers. It sends the name and the
-    unique id of this cluster with each later call, and nodes of other clusters reject the call.
-
-    If the client cannot reach the leader, for example behind a load balancer, it uses a *relay*:
-    another member, which forwards the calls to the leader.
-    """
+    """The addresses and the connections of one client. All calls of the client share them."""
 
     def __init__(
         self, seeds: Sequence[str], config: Config, connect: Connect, cluster_id: str
     ) -> None:
         self.seeds = tuple(seeds)
+        #: The address of `leader`, or "".
         self.leader_address = ""
         #: The addresses whose latest answer was that they know no leader.
         self.without_leader: set[str] = set()
         #: The connection to the leader or to a relay, or None. `propose` uses it without a lookup.
         self.leader: RemoteNode | None = None
-        #: The connection and the address of a leader that gave no answer, but has failed no call.
+        #: The connection and the address of a silent leader: it did not answer a question, but no
+        #: call to it has failed. It may only be slow.
         self.silent: tuple[RemoteNode, str] | None = None
         self._config = config
         self._connect = connect
         self._cluster_id = cluster_id
         self._cluster_uid = ""
-        #: A node of a cluster that `raftify-cli recover` created from the client's cluster.
+        #: The view of a node whose cluster `raftify-cli recover` created from the client's cluster.
         self._successor: ClusterView | None = None
         self._membership = Membership()
+        #: The connections by address. A follower forwards calls only on those in `_relays`.
         self._nodes: dict[str, RemoteNode] = {}
         self._relays: dict[str, RemoteNode] = {}
+        #: By address: since when a connection leads to an address that is no longer known.
         self._retired: dict[str, float] = {}
         self._answers: dict[str, _Answer] = {}
         #: The last view of each address, and the time at which it arrived.
         self._views: dict[str, tuple[ClusterView, float]] = {}
+        #: By address: when the node reported its shutdown.
         self._stopping: dict[str, float] = {}
-        #: By address. The membership may have another address of the same node.
+        #: The node id that answered at each address. The membership may have another address for
+        #: the same node.
         self._node_ids: dict[str, int] = {}
         #: The tasks in progress. A question to a node has its address as the key.
         self._tasks: dict[str, asyncio.Task[object]] = {}
         #: By address: the time from which the pending question may have been lost.
         self._overdue_at: dict[str, float] = {}
-        #: The seconds that the last answer of a leader has taken. It decreases while calls end.
+        #: The seconds that a leader needed for its last answer to a question. `_watch` waits at
+        #: least as long before it asks. It halves the value at each check that finds progress.
         self._leader_delay = 0.0
         self._calls = CallCount()
         #: The latest time of the event loop until which a caller waits for a leader.
@@ -137,7 +172,7 @@ class EndpointTracker:
     def _change_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         """Forget everything that belongs to the previous event loop.
 
-        It may have ended without cancelling its tasks. They never finish.
+        That event loop may have ended without cancelling its tasks, so they never finish.
         """
         with self._lock:
             if self._loop is not None and self._loop.is_running():
@@ -146,7 +181,9 @@ class EndpointTracker:
                     "for each thread and each process"
                 )
             self._loop = loop
-        self._tasks, self._calls, self._deadline = {}, CallCount(), 0.0
+        self._tasks = {}
+        self._calls = CallCount()
+        self._deadline = 0.0
         self.leader, self.leader_address, self.silent = None, "", None
         for times in (self._answers, self._views, self._stopping, self._retired, self._overdue_at):
             times.clear()
@@ -196,7 +233,10 @@ class EndpointTracker:
     # -- knowledge about the cluster --------------------------------------------------------
 
     def set_leader(self, address: str) -> bool:
-        """Use the node at `address` as the leader; return False if it is shutting down."""
+        """Use the node at `address` as the leader; return False if that is not possible.
+
+        The address may be invalid, or the node may be shutting down.
+        """
         if not _readable(address) or self._is_stopping(address):
             return False
         self.leader = self.node(address)
@@ -206,7 +246,7 @@ class EndpointTracker:
     def follow(self, address: str) -> bool:
         """Use the leader's address that a node named, unless the client could not reach it.
 
-        Return False if there is no leader to use now.
+        A client that uses a relay keeps it. Return False if there is no leader to use now.
         """
         answer = self._answers.get(address)
         if self._uses_relay() or (answer and isinstance(answer.error, PeerUnreachable)):
@@ -248,7 +288,7 @@ class EndpointTracker:
             self._membership = membership
 
     def record_answer(self, address: str, answer: RaftifyError | str) -> None:
-        """Record the answer of an address for error messages."""
+        """Record the last answer of an address, for error messages and for later searches."""
         text = answer if isinstance(answer, str) else f"{type(answer).__name__}: {answer}"
         error = None if isinstance(answer, str) else answer
         self._answers[address] = _Answer(asyncio.get_running_loop().time(), text, error)
@@ -298,7 +338,8 @@ class EndpointTracker:
     def _why_other_cluster(self, view: ClusterView) -> str:
         """Return why the node of `view` does not belong to the client's cluster, or "".
 
-        The first node decides to which cluster the client belongs.
+        If the client has no cluster yet, this call binds it to the cluster of `view`. If that
+        cluster was recovered from the client's cluster, the view is kept for `_follow_recovery`.
         """
         name, uid = view.cluster_id, view.membership.cluster_uid
         if self._cluster_id and name and name != self._cluster_id:
@@ -315,6 +356,7 @@ class EndpointTracker:
         return ""
 
     def _bind(self, cluster_id: str, cluster_uid: str) -> None:
+        """Make all present and later connections send this name and unique id with each call."""
         self._cluster_id, self._cluster_uid = cluster_id, cluster_uid
         for nodes in (self._nodes, self._relays):
             for node in nodes.values():
@@ -329,12 +371,14 @@ class EndpointTracker:
         if self._successor is not None:
             membership = self._successor.membership
             self._bind(self._cluster_id, membership.cluster_uid)
-            self._membership, self._successor = membership, None
+            self._membership = membership
+            self._successor = None
             self._answers.clear()
 
     # -- search for the leader --------------------------------------------------------------
 
     def _start(self, key: str, work: Coroutine[None, None, object]) -> asyncio.Task[object]:
+        """Start a task, and keep it in `_tasks` under `key` until it ends."""
         task = self._tasks[key] = asyncio.create_task(work, name=key)
         tasks = self._tasks  # of this event loop
         task.add_done_callback(lambda _: tasks.pop(key, None))
@@ -351,13 +395,14 @@ class EndpointTracker:
         self._check_open()
         self._wait_for_answers(timeout)
         search = self._tasks.get("search") or self._start("search", self._ask_all())
-        # The search continues if this caller is cancelled: others may wait for it.
+        # The search continues if this caller is cancelled, because other calls may wait for it.
         await asyncio.wait({search}, timeout=timeout)
         if search.done() and not search.cancelled():
             search.result()
         return self.leader
 
     def _wait_for_answers(self, seconds: float) -> None:
+        """Record that a caller can use the answers that arrive in the next `seconds`."""
         self._deadline = max(self._deadline, asyncio.get_running_loop().time() + seconds)
 
     def _patience(self) -> float:
@@ -367,9 +412,10 @@ class EndpointTracker:
     def _questions(self, address: str) -> list[asyncio.Task[object]]:
         """Ask `address`, and return its pending questions. There are at most two.
 
-        The first one waits for a slow node. The second one is short, because a node that has
-        started again never answers the first one. It is asked late: gRPC needs several iterations
-        of a node's event loop to accept a call, so each question delays all callers of a slow node.
+        The first question has a long timeout, so that a slow node can answer it. But a node that
+        has restarted never answers it. So a second question with a short timeout follows when the
+        first one is overdue. It is not sent earlier, because each question delays all callers of a
+        slow node: gRPC needs several iterations of the node's event loop to accept a call.
         """
         now = asyncio.get_running_loop().time()
         if address not in self._tasks:
@@ -384,9 +430,12 @@ class EndpointTracker:
         return [self._tasks[address], self._tasks[again]]
 
     def _may_be_unreachable(self, leader: str) -> bool:
-        """Return False if the leader is probably only slow. The test of a relay would delay it.
+        """Return True if a relay may help, and False if the leader is probably only slow.
 
-        gRPC's pings do not need the event loop of a node, so only a broken connection fails.
+        The test of a relay sends a call to the leader, which would delay a slow leader further.
+        An error other than a timeout shows a broken connection: gRPC answers pings without the
+        node's event loop, so the connection to a slow node stays open. A relay is also tried if one
+        was tried before, if a fast leader became silent, or if no question to it is pending.
         """
         answer = self._answers.get(leader)
         has_failed = answer and answer.error and not isinstance(answer.error, DeadlineExceeded)
@@ -399,8 +448,12 @@ class EndpointTracker:
         A follower's answer is not sufficient: it names a dead leader until the next election, and a
         call to a dead machine lasts as long as a connection attempt.
 
-        The search does not wait for silent nodes. Their answers still count if they arrive during
-        the next search, which asks the others again: one of them may have been elected.
+        The search ends without waiting for the nodes that do not answer. Their questions stay
+        pending, so a late answer still counts. The next search asks the nodes that have answered
+        again, because one of them may have been elected meanwhile.
+
+        If no node says that it leads, try the followers as relays. If no node even names a leader,
+        change to a recovered cluster, if one has answered.
         """
         asked: dict[asyncio.Task[object], str] = {}
         waiting: set[asyncio.Task[object]] = set()
@@ -423,6 +476,7 @@ class EndpointTracker:
             )
             if not done:
                 break
+            # The order of a set differs between runs, and a simulation must be repeatable.
             for question in sorted(done, key=lambda task: task.get_name()):
                 if isinstance(view := question.result(), ClusterView):
                     has_answer = True
@@ -441,7 +495,8 @@ class EndpointTracker:
     async def ask(self, address: str, timeout: float) -> ClusterView | None:
         """Return the view of the node at `address`, or None if it does not answer.
 
-        If the node leads and the client has no leader, use it.
+        The tracker records the answer. If the node leads, and the client has no leader or only a
+        relay, the client uses this node. A node of another cluster also gives None.
         """
         asked_at = asyncio.get_running_loop().time()
         try:
@@ -450,7 +505,8 @@ class EndpointTracker:
             raise  # this client cannot be used here, or has invalid certificates
         except RaftifyError as error:
             latest = self._answers.get(address)
-            # The last question of a call can be too short to find the cause of an earlier error.
+            # Keep a more useful answer. The last question of a call can be too short to find the
+            # cause that an earlier error names. And a later question may have got a view meanwhile.
             is_short = timeout < SILENCE and self._has_failed_since(address, asked_at)
             has_answered = latest and not latest.error and latest.when > asked_at
             if not (is_short or has_answered):
@@ -482,7 +538,7 @@ class EndpointTracker:
         return view
 
     async def _try_relay(self, address: str) -> None:
-        """Use the node at `address` as a relay if only it reaches the leader."""
+        """Use the node at `address` as a relay if it reaches the leader and the client does not."""
         relay = self.node(address, relay=True)
         try:
             # The leader responds only if it has a quorum.
@@ -499,9 +555,10 @@ class EndpointTracker:
                 self._start("replace relay", self._replace_relay())
 
     async def _replace_relay(self) -> None:
-        """Try to reach the leader itself from time to time.
+        """Search for the leader every `RELAY_TIME` seconds while calls go through a relay.
 
-        It runs in its own task. A search can therefore start `_try_relay` again while it waits.
+        This loop is a separate task, and not the end of `_try_relay`. Otherwise that task would
+        never end, and a search could not try the same relay again.
         """
         while True:
             started = self._calls.started
@@ -524,7 +581,10 @@ class EndpointTracker:
         return calls
 
     async def _watch(self, calls: CallCount) -> None:
-        """Replace the leader if no call ends for a moment and the leader does not answer."""
+        """Ask the leader if no call ends for a moment, and replace it if it does not answer.
+
+        The task runs while calls are pending. One task serves all calls, so a call needs no timer.
+        """
         try:
             if self.silent is not None:
                 await self._replace(*self.silent, calls)
@@ -534,7 +594,8 @@ class EndpointTracker:
                 await asyncio.sleep(SILENCE)
                 leader, address = self.leader, self.leader_address
                 if leader is None or ended != calls.ended or ended == calls.started:
-                    silence, self._leader_delay = 0.0, self._leader_delay / 2
+                    silence = 0.0
+                    self._leader_delay /= 2
                     continue
                 if (silence := silence + SILENCE) < self._leader_delay:
                     continue  # the leader was slow before, and a question would delay its calls
@@ -542,7 +603,7 @@ class EndpointTracker:
                 self._wait_for_answers(2 * self._config.request_timeout)
                 done, _ = await asyncio.wait(self._questions(address), timeout=SILENCE)
                 if not any(question.result() for question in done):
-                    if self.leader is leader:  # else a call to it has failed meanwhile
+                    if self.leader is leader:  # otherwise a call to it has failed meanwhile
                         self.forget_leader(address)
                         self.silent = leader, address
                     await self._replace(leader, address, calls)
@@ -550,11 +611,11 @@ class EndpointTracker:
             calls.is_watched = False
 
     async def _replace(self, silent: RemoteNode, address: str, calls: CallCount) -> None:
-        """Search for the next leader. Then close the connection to the silent one.
+        """Search for the next leader. Then close the connection to the silent leader.
 
-        Its calls fail at that moment: reads are repeated, and writes have an unknown outcome.
-        Without a new leader this would be useless, because the silent one may still respond: its
-        connection may only be slow.
+        The pending calls on that connection fail: reads are repeated, and writes have an unknown
+        outcome. Until another leader exists, the connection stays open, because the silent leader
+        may only be slow. The search ends if the silent leader answers, or no call is pending.
         """
         while calls.started != calls.ended:
             leader = self.leader or await self.find_leader(PROBE_TIMEOUT)
@@ -592,6 +653,7 @@ class EndpointTracker:
     # -- close ------------------------------------------------------------------------------
 
     async def _close_retired(self) -> None:
+        """Close the connections whose addresses have been unknown for `RETIREMENT` seconds."""
         now = asyncio.get_running_loop().time()
         for address in (self._nodes.keys() | self._relays.keys()) - {*self.addresses()}:
             self._retired.setdefault(address, now)
@@ -599,7 +661,7 @@ class EndpointTracker:
         closing = []
         for address in overdue:
             del self._retired[address]
-            self.forget_leader(address)  # it can be the silent one
+            self.forget_leader(address)  # it can be the silent leader
             closing += [self._nodes.pop(address, None), self._relays.pop(address, None)]
         await _close_all(node for node in closing if node is not None)
 

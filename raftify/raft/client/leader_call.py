@@ -1,4 +1,22 @@
-"""Sends one request to the leader: follows the leader, retries, and keeps the deadline."""
+"""LeaderCall: sends one request to the leader, and repeats it until its deadline if that is safe.
+
+The leader can change during a call. `EndpointTracker` finds the leader, and this module decides
+what follows a failed attempt:
+
+- The attempt certainly had no effect, for example with NotLeader, PeerUnreachable or Overloaded.
+  The request is repeated after a growing random delay.
+- The outcome is unknown. A write fails with OutcomeUnknown, because it could take effect twice.
+  Only a request that is marked as repeatable, such as a read, is sent again.
+- Any other error is the answer of the leader, and the caller gets it.
+
+For example, node 1 answers NotLeader and names node 2. The call tries node 2 at once. If node 2
+names node 1, the call pauses, and then lets the tracker search for the leader.
+
+Invariants:
+
+- A request that is not repeatable is never sent again after an attempt that may have had an effect.
+- All attempts, searches and pauses share one deadline.
+"""
 
 from __future__ import annotations
 
@@ -27,10 +45,11 @@ from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.raft.transport.interface import RemoteNode
 
 #: The longest retry delay in seconds while there is no leader, in the first seconds of a call.
-#: It adds to the failover time.
+#: The delay is short, because it adds to the failover time that the caller sees.
 _ELECTION_DELAY: Final = 0.1
 _ELECTION_SECONDS: Final = 3.0
-#: The part of its timeout after which a call uses a silent leader, unless there is an election.
+#: The part of its timeout for which a new call avoids a silent leader and waits for another one.
+#: It waits longer if a member has reported that it has no leader.
 _SILENT_SHARE: Final = 0.25
 
 T = TypeVar("T")
@@ -64,6 +83,7 @@ class LeaderCall:
         self._timeout = timeout
         self._started = started
         self._repeatable = repeatable
+        #: The call has not followed a hint of NotLeader since its last pause.
         self._may_redirect = True
         self._last_error: RaftifyError | None = None
 
@@ -76,7 +96,7 @@ class LeaderCall:
         Raises:
             NoLeader: no leader accepted the request before the deadline. The message says how each
                 address answered.
-            Overloaded, LeaderTransferring: likewise; this was the leader's last response.
+            Overloaded, LeaderTransferring: the deadline passed, and this was the last response.
             OutcomeUnknown: the request was sent, and may or may not take effect.
             PeerRejected: all addresses belong to another cluster.
             RaftifyError: another error from the leader.
@@ -86,7 +106,7 @@ class LeaderCall:
             if leader is None:
                 for member in sorted(self._endpoints.without_leader) if ask_members else ():
                     seconds = min(self._time_left(), PROBE_TIMEOUT)
-                    with suppress(RaftifyError):  # the leader decides on errors
+                    with suppress(RaftifyError):  # only an error of the leader is final
                         return await operation(self._endpoints.node(member), max(seconds, 0.001))
                 await self._pause()
                 continue
@@ -120,6 +140,7 @@ class LeaderCall:
         # address may still accept the client.
         elif not (is_retryable(error) or isinstance(error, Overloaded | PeerRejected)):
             raise error
+        # A node that drops a proposal, for example because it is overloaded, still leads.
         if not isinstance(error, ProposalDropped) or isinstance(error, NoLeader):
             endpoints.forget_leader(address)
         if isinstance(error, NotLeader):
@@ -144,13 +165,14 @@ class LeaderCall:
             # A write to a dead leader has an unknown outcome, so wait for an election first.
             remaining -= self._timeout * (1 - _SILENT_SHARE)
             if remaining <= 0:
-                return endpoints.silent  # only for this call: the others can wait longer
+                return endpoints.silent  # only for this call: other calls may have more time
         leader = endpoints.leader or await endpoints.find_leader(remaining)
         if leader is None and (rejection := endpoints.rejection_by_all(self._started)):
             raise rejection
         return leader, endpoints.leader_address
 
     async def _pause(self) -> None:
+        """Wait before the next attempt, but not beyond the deadline."""
         self._may_redirect = True
         left = self._time_left()
         is_election = self._endpoints.leader is None and self._timeout - left < _ELECTION_SECONDS
@@ -161,6 +183,7 @@ class LeaderCall:
         return self._started + self._timeout - asyncio.get_running_loop().time()
 
     def _deadline_error(self) -> RaftifyError:
+        """Return the error for a passed deadline. Its class depends on the last attempt."""
         answers = self._endpoints.describe_answers(self._started)
         match self._last_error:
             case Overloaded() | LeaderTransferring() as error:

@@ -1,4 +1,8 @@
-"""`MembershipChanges`: the calls that change the membership, shared by `Raft` and the client."""
+"""`MembershipChanges`: the calls that change the membership, shared by `Raft` and the client.
+
+The module checks the arguments, builds a `ConfChangeV2`, and sends it to the leader. The leader
+decides whether the change is safe. `Raft` and the client differ only in how they reach the leader.
+"""
 
 from __future__ import annotations
 
@@ -282,12 +286,18 @@ class MembershipChanges(ABC):
     async def _reach_voters(
         self, voters: Members, timeout: float, *, retain: bool, force: bool
     ) -> Membership:
-        """Change the membership until exactly `voters` vote."""
+        """Change the membership until exactly `voters` vote.
+
+        Each round compares the latest known membership with `voters`, and sends the difference. If
+        there is none from the start, the membership may be that of a deposed leader. So it is read
+        again with a confirmation by a quorum, and then an empty change is sent.
+        """
         remaining = partial(Deadline(timeout).remaining, minimum=0.001)
         pending: LocalApplyPending | None = None
 
         async def execute(change: ConfChangeV2) -> Membership:
-            # If this is not the last step, the caller must not get the error: it reports success.
+            # LocalApplyPending means that the whole call has taken effect. So the error is kept,
+            # and raised only if this step was the last one.
             nonlocal pending
             pending = None
             try:
@@ -298,7 +308,8 @@ class MembershipChanges(ABC):
                 return cast("Membership", error.result)
 
         membership = await self._present_membership(timeout, confirmed=False)
-        confirmed = settled = False
+        confirmed = False  # a quorum has confirmed the leader that returned a membership
+        settled = False  # `membership` is the result of a change of this call, and is not outdated
         while True:
             change = membership_change(membership.conf_state, voters, retain=retain)
             if change is not None or membership.conf_state.voters_outgoing:
@@ -323,9 +334,9 @@ class MembershipChanges(ABC):
     async def _present_membership(self, timeout: float, *, confirmed: bool) -> Membership:
         """Return the leader's membership. With `confirmed`, a quorum must first confirm the leader.
 
-        This is necessary before `change_membership` decides that no change is needed, because a
-        deposed leader may have an older membership. If a change is needed, the leader that executes
-        it checks it again.
+        The confirmation is necessary before `change_membership` decides that no change is needed,
+        because a deposed leader may have an older membership. A change needs no confirmation,
+        because the leader checks it against its own membership.
         """
 
         async def ask(node: NodeApi, remaining: float) -> Membership:
@@ -490,7 +501,8 @@ class MembershipChanges(ABC):
         member keeps its rights until it is removed. Block it first, so that it cannot join again in
         between. If the call is cancelled, the change may still take effect.
 
-        In a cluster with a secret it logs a warning, because a holder can choose another name.
+        In a cluster with a secret the call logs a warning, because a machine that has the secret
+        can choose another name.
 
         Args:
             names: see `Peer.machine_name`.

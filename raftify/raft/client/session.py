@@ -1,4 +1,24 @@
-"""`Session`: proposals that are repeated after failures, and applied once (thesis section 6.3)."""
+"""`Session`: proposals that are repeated after failures, and applied once (thesis section 6.3).
+
+If a response is lost, the caller cannot know whether its entry was applied. A plain repetition
+could apply it twice. So a session gives each request a number, and repeats the request with the
+same number. The cluster stores the result for each number, and answers a repetition with that
+result. This module is the caller's side; `raftify.raft.sessions` is the side of the cluster.
+
+Each request also has the lowest number whose call has not ended. The cluster deletes the results
+below it. For example, the calls 5, 6 and 7 are pending, and 6 ends first. Request 8 still names 5.
+When 5 has ended, too, request 9 names 7, and the cluster deletes the results of 5 and 6.
+
+The first call registers the session, and the cluster chooses its id.
+
+Invariants:
+
+- All repetitions of a request have the same bytes. A request moves to a new session only if its
+  first attempt was refused with SessionExpired, and so had no effect.
+- After an attempt with an unknown outcome, a rejection of a later attempt does not end the call,
+  because the earlier attempt may have had an effect. RejectEntry does: it is the request's result.
+- The repetitions end when the cluster reports that the session or the result no longer exists.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +46,7 @@ from raftify.raft.client.payloads import payload
 from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.state_machine import AbstractLogEntry
 
-#: Seconds before the first repetition of a request, and before later ones at most.
+#: Seconds before the first repetition of a request. The delay doubles up to `_MAX_DELAY`.
 _FIRST_DELAY: Final = 0.01
 _MAX_DELAY: Final = 0.5
 
@@ -46,9 +66,9 @@ class Session:
         propose: sends one attempt, and takes a `timeout`.
         timeout: default seconds for all attempts of a call.
         max_attempts: a call ends after this many attempts with an unknown outcome; 0 for no limit.
-            Set it if a request can stop the leader, so that it does not stop one after the other.
+            Set it if a request can stop the leader, so that it does not stop each next leader, too.
         find_leader: is awaited with a `timeout` before each repetition, for example `read_index`.
-            Set it with `max_attempts`, because all attempts could go to one leader that has failed.
+            Set it with `max_attempts`. Otherwise all attempts could go to the same failed leader.
     """
 
     def __init__(
@@ -61,16 +81,19 @@ class Session:
     ) -> None:
         self._propose = propose
         self._timeout = timeout
-        self._max_attempts, self._find_leader = max_attempts, find_leader
+        self._max_attempts = max_attempts
+        self._find_leader = find_leader
+        #: The id from the cluster, or 0 while the session is not registered.
         self._id = 0
+        #: Exists while one call registers the session. The other calls wait for it.
         self._opening: asyncio.Future[None] | None = None
         self._next_number = self._lowest_pending = 0
-        #: Finished requests above `_lowest_pending`.
+        #: The numbers above `_lowest_pending` whose calls have ended.
         self._finished: set[int] = set()
 
     @staticmethod
     def split(request: bytes) -> tuple[int, int, int, bytes] | None:
-        """Return the parts of what a session has sent, or None for other bytes.
+        """Return the parts of a session's request, or None for other bytes.
 
         Provisional: a minor release can change this method.
 
@@ -97,8 +120,10 @@ class Session:
 
         Raises:
             DeadlineExceeded: no result within `timeout`. The entry is applied once or never.
-            SessionExpired: the same, and the session expired before the entry could be repeated.
-            OutcomeUnknown: also if a response was lost, and its result was too large to be stored.
+            SessionExpired: the session expired before the entry could be repeated. The first
+                attempt may have taken effect.
+            OutcomeUnknown: also if the entry was applied, but the response was lost, and the
+                result was too large to be stored. The message then says that the request has run.
             RaftifyError: as for `Raft.propose`. After `Rejected`, no attempt had an effect.
         """
         wanted = data if type(data) is bytes else payload(data)
@@ -128,6 +153,7 @@ class Session:
             name_timeout(error, limit)
             raise
         finally:
+            # The caller no longer needs the result, also after an error or a cancellation.
             if number == self._lowest_pending:
                 while (number := number + 1) in self._finished:
                     self._finished.remove(number)
@@ -138,8 +164,9 @@ class Session:
     async def _repeat(
         self, entry: bytes, deadline: float, last_error: Exception, max_attempts: int = 0
     ) -> bytes:
-        """Propose an entry again whose outcome is unknown."""
-        delay, attempts = _FIRST_DELAY, 1
+        """Repeat an entry whose first attempt ended with `last_error`, an unknown outcome."""
+        delay = _FIRST_DELAY
+        attempts = 1  # only those with an unknown outcome count
         while (left := _time_left(deadline)) > delay and not has_used_timeout(last_error, left):
             if attempts == max_attempts:
                 raise OutcomeUnknown(
@@ -169,6 +196,7 @@ class Session:
         ) from last_error
 
     async def _has_leader(self, deadline: float) -> bool:
+        """Return False if `find_leader` finds no working leader, so an attempt would be wasted."""
         if self._find_leader is not None:
             try:
                 await self._find_leader(timeout=_time_left(deadline))
@@ -189,7 +217,7 @@ class Session:
         self._opening = asyncio.get_running_loop().create_future()
         try:
             self._id = int.from_bytes(await self._register(deadline))
-            # Two processes would use the same numbers, and get the results of each other.
+            # After a fork, both processes would use the same numbers, and get each other's results.
             forbid_after_fork(self, ConfigError(f"this session cannot be used: {FORK_HINT}"))
         except (OutcomeUnknown, LocalApplyPending) as error:
             raise NoLeader(
@@ -200,6 +228,7 @@ class Session:
             self._opening = None
 
     async def _register(self, deadline: float) -> bytes:
+        """Return the id of a new session. A repetition can create a second one, which expires."""
         try:
             return await self._propose(OPEN_ENTRY, timeout=_time_left(deadline))
         except OutcomeUnknown as error:

@@ -1,4 +1,18 @@
-"""SpreadReads: sends the reads of a client to a random member; see `Config.spread_reads`."""
+"""SpreadReads: sends the reads of a client to a random member; see `Config.spread_reads`.
+
+Normally the leader answers all reads. With this setting, each client chooses a random member for
+a period of ten seconds, so that many clients spread their reads over all members. A client uses
+only one member at a time, because its concurrent reads then share batches.
+
+For example, the client has chosen node 3, which lags. A read gets no response within 50 ms, and is
+sent to the leader. The leader also answers all further reads until the period ends. So a member
+that lags or fails delays only the reads that are in flight.
+
+Invariants:
+
+- The member gets at most half of a read's timeout, so the leader has time to answer.
+- The caller never gets an error of the chosen member. The leader's response or error is final.
+"""
 
 from __future__ import annotations
 
@@ -16,28 +30,26 @@ PERIOD: Final = 10.0
 #: A member has these seconds for a read, or `_SLOWER` times as long as the leader has needed.
 MIN_PATIENCE: Final = 0.05
 _SLOWER: Final = 3
-#: The leader's time can include an election.
+#: The limit for those seconds, because the time that the leader has needed can include an election.
 _MAX_PATIENCE: Final = 1.0
 
 
 class SpreadReads:
-    """Uses one member at a time, because its reads then share batches.
-
-    If this member fails a read or is slow, the leader answers it, and all other reads until the end
-    of the period. So a member that lags delays only the reads that are in flight.
-    """
+    """The member that answers the reads of one client in the current period."""
 
     def __init__(self, endpoints: EndpointTracker, source: random.Random) -> None:
         self._endpoints = endpoints
         self._random = source
-        #: Empty while the leader answers.
+        #: The address of the chosen member, or "" while the leader answers.
         self._address = ""
         self._chosen_at = float("-inf")
+        #: The seconds that the member has for a read.
         self._patience = MIN_PATIENCE
 
     async def query(
         self, data: bytes, timeout: float, ask_leader: Callable[[bytes, float], Awaitable[bytes]]
     ) -> bytes:
+        """Return the response of the chosen member, or else that of `ask_leader`."""
         endpoints, now = self._endpoints, asyncio.get_running_loop().time
         started = endpoints.enter()
         if endpoints.leader is not None and not 0 <= started - self._chosen_at < PERIOD:
@@ -48,7 +60,7 @@ class SpreadReads:
             try:
                 return await endpoints.node(address).query(data, timeout=seconds, local=True)
             except QueryFailed:
-                pass  # the member may run another release
+                pass  # the member works, but its release may lack this query
             except RaftifyError:
                 if self._address == address:
                     self._address = ""
