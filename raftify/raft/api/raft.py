@@ -258,17 +258,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         transport = create_transport(own, listen_address, peer_address, config, logger)
         name = machine_name(settings.name, config)
         settings = replace(settings, name=name, peer_address=peer_address or "")
-        check_bool("rejoin", rejoin)
-        if not isinstance(data_dir, str | os.PathLike) or not os.fspath(data_dir):
-            raise ConfigError(f"data_dir must be the path of a directory, not {data_dir!r:.60}")
-        path = Path(data_dir)
-        storage = open_data_directory(
-            lambda: open_backend(backend, path, config),
-            lambda: set_aside_log(path),
-            config=config,
-            logger=logger,
-            rejoin=rejoin,
-        )
+        storage = _open_storage(data_dir, backend, config, logger, rejoin=rejoin)
         with _owned(storage):
             node = _create_node(
                 INVALID_ID,
@@ -954,6 +944,28 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         validate_unary_message(wanted, to_id=node.state.node_id)
         timeout = seconds(timeout, node.config.request_timeout)
         await node.context.queue.put_message(wanted, timeout=timeout)
+
+
+def _open_storage(
+    data_dir: str | os.PathLike[str],
+    backend: Literal["lmdb", "rocksdb"],
+    config: Config,
+    logger: logging.Logger,
+    *,
+    rejoin: bool,
+) -> StableStorage:
+    """Check these arguments of `Raft.open`, and open or create the storage in `data_dir`."""
+    check_bool("rejoin", rejoin)
+    if not isinstance(data_dir, str | os.PathLike) or not os.fspath(data_dir):
+        raise ConfigError(f"data_dir must be the path of a directory, not {data_dir!r:.60}")
+    path = Path(data_dir)
+    return open_data_directory(
+        lambda: open_backend(backend, path, config),
+        lambda: set_aside_log(path),
+        config=config,
+        logger=logger,
+        rejoin=rejoin,
+    )
 
 
 def _create_node(
