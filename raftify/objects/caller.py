@@ -1,4 +1,17 @@
-"""StateCaller: the calls that `Node` and `Client` have in common."""
+"""StateCaller: the calls that `Node` and `Client` have in common.
+
+The class checks and encodes the call of a method, sends it through a `Raft` or a
+`RaftServiceClient`, and decodes the result or raises the method's exception.
+
+- `call` sends a command as a request of a `Session`. The session repeats it after a failure of the
+  leader, and the command takes effect only once.
+- `read` sends a method with @query as a query. Only a node can also read with another function.
+- `watch` asks for the current revision, unless the caller gives one, and follows the later changes.
+
+`with_options` returns a shallow copy. Example: a program calls `node.with_options(timeout=1)`
+before it starts `node`. The copy must use the connection of each later start. So only the original
+object has the connection, and each copy reaches it through `_origin`.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +43,8 @@ P = ParamSpec("P")
 R = TypeVar("R")
 S = TypeVar("S", bound=State)
 
-#: A command that freezes its leader must not freeze one leader after the other.
+#: Maximum number of attempts for a command whose outcome is unknown. The command may have frozen
+#: the leader, and must not freeze one leader after the other without an end.
 _MAX_ATTEMPTS: Final = 3
 #: Seconds until a client repeats a read that the leader has refused because of its shape.
 _RETRY_INTERVAL: Final = 0.05
@@ -39,7 +53,7 @@ _RETRY_INTERVAL: Final = 0.05
 class StateCaller(Generic[S]):
     """Sends the commands and queries of a `State` class through a node or a client."""
 
-    #: Has the connection, also for the copies that `with_options` returns.
+    #: The object that has the connection: this object, or the original of a copy.
     _origin: Self
 
     def __init__(self, state: type[S], config: Config | None = None) -> None:
@@ -47,17 +61,21 @@ class StateCaller(Generic[S]):
         self._config = Config() if config is None else config
         if not isinstance(self._config, Config):
             raise ConfigError(f"config must be a Config, not {type(config).__name__}")
+        #: All methods of the class. `read` refuses those without @query: they may be commands.
         self._functions = {
             f for base in state.__mro__ for f in vars(base).values() if inspect.isfunction(f)
         }
+        # `with_options` sets the next three attributes.
         self._timeout: float | None = None
         self._is_stale = False
         self._key_header = b""
+        #: Checks for all watches of this object whether the cluster is reachable.
         self._contact = Contact()
         self._origin = cast("Any", self)
         self._connection: tuple[Raft | RaftServiceClient, Session] | None = None
 
     def _connect(self, target: Raft | RaftServiceClient) -> None:
+        """Send all calls through `target` from now on, with a new session."""
         session = Session(
             target.request,
             self._config.proposal_timeout,
@@ -133,6 +151,7 @@ class StateCaller(Generic[S]):
         return value
 
     def _not_a_command(self, value: object) -> ConfigError:
+        """Return the error that explains why `call` cannot run `value`."""
         name = self._definition.name
         if not inspect.isfunction(value):
             return ConfigError(
@@ -151,8 +170,8 @@ class StateCaller(Generic[S]):
             total = await node.read(lambda bank: sum(bank.accounts.values()))   # only on a node
 
         The read is linearizable: it sees all commands that returned before it began (thesis section
-        6.4). It runs on a thread, and sees the state of one moment while commands continue. What it
-        changes is dropped. After the timeout, its next access to a record raises. On a node, a
+        6.4). It runs on a thread, and sees the state of one moment while commands continue. Its
+        changes are dropped. After the timeout, its next access to a record raises. On a node, a
         cancellation has this effect, too.
 
         Raises:
@@ -181,8 +200,14 @@ class StateCaller(Generic[S]):
         return value
 
     async def _query(self, data: bytes) -> bytes:
-        """A client reads on the leader. A leader with another shape soon transfers its role."""
-        (target, _), timeout = self._connected(), self._timeout or self._config.proposal_timeout
+        """Send an encoded query, and return the encoded result.
+
+        A client reads on the leader. A leader whose class cannot read the data answers with
+        ShapeMismatch, and soon transfers its leadership. So a client repeats the query for two
+        election timeouts, but for at most half of its timeout.
+        """
+        target, _ = self._connected()
+        timeout = self._timeout or self._config.proposal_timeout
         if self._is_stale or isinstance(target, Raft):
             return await target.query(data, stale=self._is_stale, timeout=timeout)
         now = asyncio.get_running_loop().time
@@ -217,10 +242,11 @@ class StateCaller(Generic[S]):
             async for change in await client.watch(lambda bank: bank.accounts, prefix="a"):
                 print(change.revision, dict(change.records(lambda bank: bank.accounts)))
 
-        It has each command that is called after this call has returned, except those that change no
-        selected record. A slow reader delays no member: each keeps its last 12 to 16 MiB of changes
-        in memory. A node's watch ends when the node stops. A client's watch continues on another
-        member after a failure. `is_connected` of the result shows whether it is up to date.
+        The iterator has each command that is called after this call has returned, unless the
+        command changes no selected record. A slow reader delays no member, because each member
+        keeps its last 12 to 16 MiB of changes in memory. A node's watch ends when the node stops. A
+        client's watch continues on another member after a failure. `is_connected` of the iterator
+        shows whether the watch is up to date.
 
         Args:
             table: selects one table; by default all fields. The member applies the filter.
@@ -256,9 +282,11 @@ class StateCaller(Generic[S]):
         return ClusterWatch(changes, self._contact, self._confirm_watches, timeout)
 
     async def _confirm_watches(self) -> None:
+        """Make a cheap linearizable read. It shows that the cluster has a leader with a quorum."""
         await self._connected()[0].query(POSITION_QUERY)
 
     def _follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
+        """Return the updates of a client's watch. `Member` uses its local history instead."""
         return follow_cluster(cast("RaftServiceClient", self._connected()[0]), request)
 
     async def _changes(
@@ -270,6 +298,7 @@ class StateCaller(Generic[S]):
                     yield Change(self._definition, transaction)
 
     async def _read_function(self, function: Callable[[S], R], name: str) -> R:
+        """Refuse a read with a function that has no @query. `Member` runs the function instead."""
         raise ConfigError(
             f"a client cannot send a function: add a method with @query to {self._definition.name}"
         )

@@ -1,4 +1,19 @@
-"""Member: a `Node` without its start and stop, so that the test tools can use it, too."""
+"""Member and MemberService: connect a `State` class to a running `Raft`.
+
+`MemberService` creates the parts of one start of a member, and gives its handlers to `Raft.serve`:
+
+- A request goes to the leader's `Pipeline`. It is a command, or an operator's step for jobs. An
+  operator's request to accept a shape goes to the pipeline's `shapes`.
+- A query goes to `Reads`, on any member. It is a method with @query, or a page of records for a
+  tool. Only the query for the start of a watch goes to `ChangeHistory`.
+- A stream is a watch, and goes to `ChangeHistory`.
+
+The prefix of the data selects the kind (`prefixes.py`). When the `Raft` stops for any reason, a
+task ends the watches, the reads, the pipeline and the threads.
+
+`Member` has the calls of a `Node` without its start and stop, so that the test tools can use it,
+too. Unlike a client, it can read with any function, and its watches use the local history.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +52,8 @@ from raftify.raft.config import Config
 from raftify.raft.service import Caller, Service
 from raftify.raft.wire.report import RunningState
 
-#: Seconds for which the stop waits for the cancelled tasks. They do not wait for their threads.
+#: Seconds for which the stop waits for the cancelled tasks. This is enough, because a task does not
+#: wait for its thread.
 _STOP_TIMEOUT: Final = 1.0
 _EFFECT_THREAD: Final = "raftify-effect"
 #: The name in errors of a read that is not code of the program.
@@ -46,12 +62,12 @@ _RECORDS_LABEL: Final = "a read of records"
 
 @dataclass(frozen=True, slots=True)
 class MemberEnvironment:
-    """What a member takes from its machine. The test tools replace it.
+    """The clocks and threads that a member uses. The test tools replace them.
 
     Attributes:
         clocks: returns the wall clock and a monotonic clock, in seconds.
-        create_thread: gets the arguments of `ThreadWorker`.
-        create_runner: chooses where commands run.
+        create_thread: creates a thread; it takes the arguments of `ThreadWorker`.
+        create_runner: creates the object that runs commands, on a thread or in a child process.
         starts_jobs: False if a test submits the steps of the jobs instead of the scheduler.
     """
 
@@ -62,7 +78,7 @@ class MemberEnvironment:
 
 
 class MemberService:
-    """The `Service` of one start of a member: commands while it leads, reads and watches."""
+    """The parts of one start of a member, and the handlers of its `Service`."""
 
     def __init__(
         self,
@@ -79,7 +95,8 @@ class MemberService:
         self._logger = logger
         self._threads = Threads(raft, partial(environment.create_thread, MACHINE_THREAD), logger)
         self._runner = environment.create_runner(definition, replica, self._threads)
-        # With turns, each effect that computes would take time from the commands.
+        # A busy event loop pauses for a thread with `computes`. For the threads of effects, these
+        # pauses would take time from the commands.
         create_thread = partial(environment.create_thread, _EFFECT_THREAD, computes=False)
         effects = EffectRuns(definition, create_thread, self._threads.background, logger)
         self._pipeline = Pipeline(
@@ -109,9 +126,9 @@ class MemberService:
         await self._closing
 
     async def _close_after(self, raft: Raft) -> None:
-        """The node can stop at any time, for example with `leave`."""
+        """End all parts when the node has stopped. That can happen at any time, as with `leave`."""
         try:
-            with suppress(Exception):  # the program gets it from `run`, or from its block
+            with suppress(Exception):  # `run` or the `with` block raises the node's error
                 await raft.wait_until_stopped()
         finally:
             self.history.end()
@@ -121,6 +138,7 @@ class MemberService:
             await self._threads.background.end(timeout=_STOP_TIMEOUT)
 
     def request(self, data: bytes, caller: Caller, deadline: float) -> asyncio.Future[bytes]:
+        """See `Service.request`."""
         if data.startswith(ACCEPT_PREFIX):
             return self._shapes.accept(data, caller)
         if data.startswith(OPERATE_PREFIX):
@@ -147,6 +165,7 @@ class MemberService:
             self._reads.start(function, label, limit, future, self._query_error)
 
     async def _answer_position(self, future: asyncio.Future[bytes]) -> None:
+        """Answer with the start of a new watch. This needs a task: after a recovery, it waits."""
         position = await self.history.position()
         if not future.done():
             future.set_result(position)
@@ -170,6 +189,7 @@ class MemberService:
         return NodeStopped(f"the node stopped during {label}")
 
     def _label_and_limit(self, data: bytes) -> tuple[str, float]:
+        """Return the name of the query for errors, and its time limit in seconds."""
         method = self._definition.queries.get(split_call(data)[0])
         if method is None:
             return "a query", self._config.proposal_timeout
@@ -178,13 +198,14 @@ class MemberService:
     def _run_query(
         self, data: bytes, reader: Reader, context: Context, shape: bytes | None
     ) -> bytes:
+        """Run the method with @query that `data` calls. This runs on a thread of `Reads`."""
         readable = self._shapes.view.readable(reader, shape)
         return run_query(self._definition, readable, data, context)
 
     async def read(
         self, function: Callable[[Reader, Context], R], label: str, time_limit: float
     ) -> R:
-        """Run `function` on the applied records; see `Reads.run`."""
+        """Run `function` on the applied records, in the shape of this class; see `Reads.start`."""
 
         def checked(reader: Reader, context: Context, shape: bytes | None) -> R:
             return function(self._shapes.view.readable(reader, shape), context)
@@ -251,12 +272,17 @@ class Member(StateCaller[S]):
     def _follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
         service = self._origin._service
         assert service is not None
-        if self.raft.metrics().has_ended:  # a loop that watches again would never wait
+        # A watch of a stopped node would end at once. A loop that then watches again would never
+        # wait, and would block the event loop.
+        if self.raft.metrics().has_ended:
             raise NodeStopped("the node has stopped")
         return service.history.follow(request)
 
     async def _read_function(self, function: Callable[[S], R], name: str) -> R:
-        raft, service, definition = self.raft, self._origin._service, self._definition
+        """Run `function` on this member's state, after a read index unless the read is stale."""
+        raft = self.raft
+        service = self._origin._service
+        definition = self._definition
         assert service is not None
         timeout = self._timeout or self._config.proposal_timeout
         deadline = Deadline(timeout)
@@ -272,5 +298,5 @@ class Member(StateCaller[S]):
                 )
         except TimeoutError:
             if not limit.expired():
-                raise  # from the function
+                raise  # the function has raised this TimeoutError itself
             raise timed_out(f"the read {name} did not end", timeout) from None

@@ -1,4 +1,9 @@
-"""`Node`: runs a member of a cluster that replicates a `State` class."""
+"""`Node`: runs a member of a cluster that replicates a `State` class.
+
+`Member` has the calls. This module adds the start and the stop: it creates the store of the
+records, starts the template of the child processes for `subprocess=True`, enters `Raft.open`, and
+attaches a `MemberService`. A `Node` can be entered again after its block has ended.
+"""
 
 from __future__ import annotations
 
@@ -72,12 +77,14 @@ class Node(Member[S]):
         super().__init__(state, with_arguments(config, secret, insecure=insecure))
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
         self._data_dir = data_dir
+        #: Describes the class for a child process. None if commands run on a thread.
         self._code = ClassCode(self._definition) if check_bool("subprocess", subprocess) else None
         self._open = partial(
             Raft.open, address=address, cluster=cluster, data_dir=data_dir, backend=backend,
             initial_size=initial_size, name=name, create=create, rejoin=rejoin,
             listen_address=listen_address, peer_address=peer_address, config=self._config,
         )  # fmt: skip
+        #: The entered `_run` while the node is running.
         self._block: AbstractAsyncContextManager[None] | None = None
         self._monitor = NodeMonitor(str(address), self._config)
 
@@ -132,10 +139,13 @@ class Node(Member[S]):
 
     @asynccontextmanager
     async def _run(self) -> AsyncIterator[None]:
+        """Run one start of the node. At the end, wait for its threads and child processes."""
         logger = line_logger(logging.getLogger("raftify"))
-        replica, service = Replica(Path(self._data_dir)), None
+        replica = Replica(Path(self._data_dir))
+        service = None
         replica.program_version = self._definition.shape.fingerprint
-        environment, template = MemberEnvironment(), None
+        environment = MemberEnvironment()
+        template = None
         try:
             if self._code is not None:
                 template = Template(self._code, replica)
@@ -150,5 +160,5 @@ class Node(Member[S]):
         finally:
             if service is not None:
                 await run_shielded(service.wait_until_closed())
-            elif template is not None:
+            elif template is not None:  # otherwise the runner of `service` closes the template
                 await run_shielded(template.close())

@@ -1,4 +1,29 @@
-"""Reads: runs the read functions of one member on threads, beside its writes."""
+"""Reads: runs the read functions of one member on threads, beside its writes.
+
+A read function is usually code of the program: it can be slow, or never end. So it must not run on
+the event loop. But a thread and a snapshot of the store for each read would cost more than most
+reads. So the waiting reads form a group, and one thread runs them in sequence on one snapshot.
+
+Example: the reads A, B and C form a group. A ends at once, but B scans a large table. After 20 ms,
+B counts as slow and keeps the thread. A gets its result. C returns to the queue, and forms a new
+group with the reads that have arrived meanwhile, on another thread. If the caller of B gives up,
+the snapshot of B is closed, so its next access to a record raises. If B exceeds its time limit, it
+fails with QueryFailed, and its thread is interrupted and never used again.
+
+A read that meets a StorageError while the store is damaged or waits for space does not fail. It
+runs again when the store is usable. This module does not request a read index; its callers do.
+
+Invariants:
+
+- A group opens its snapshot after all its reads have begun. So a read sees each entry that this
+  member had applied before the read began.
+- At most one group is new, which means younger than 20 ms. Other reads wait for it in the queue.
+- At most `MAX_RUNNING` groups run at a time. While at least `MAX_SLOW` slow reads run, further
+  reads with their labels wait, and reads with other labels continue.
+- An interrupted thread counts until it has ended. With `MAX_THREADS` of these threads, reads fail
+  with Overloaded.
+- Only the event loop resolves the futures. After `close`, waiting reads fail with NodeStopped.
+"""
 
 from __future__ import annotations
 
@@ -23,22 +48,26 @@ R = TypeVar("R")
 #: the exception for the caller.
 _ConvertError = Callable[[Exception, str], Exception]
 
-#: Seconds after which another thread takes the reads that wait behind a slow one.
+#: Seconds after which the running read of a group counts as slow, and another thread takes the
+#: reads that wait behind it. It is also the interval of the checks of a slow read.
 _SHARE_SECONDS: Final = 0.02
-#: Further reads wait. The event loop shares the GIL with these threads: beside 32, it was late by
-#: 0.6 s, which can cause an election.
+#: Maximum number of threads that run reads. The event loop shares the GIL with these threads.
+#: Beside 32 of them, the event loop was late by 0.6 s, which can cause an election.
 MAX_RUNNING: Final = 8
-#: Beside this number of slow reads, further calls of their functions wait. So a flood of one slow
-#: query leaves threads for the other queries.
+#: While this number of slow reads is running, further reads with their labels wait. So many calls
+#: of one slow query leave threads for the other queries.
 MAX_SLOW: Final = 4
-#: Like `MAX_RUNNING`, with the threads that do not end after their time limit.
+#: Maximum sum of the threads that run reads and of the abandoned threads. A thread of a read or a
+#: command is abandoned after its time limit, and counts until it has ended.
 MAX_THREADS: Final = 32
-#: Seconds until a read tries again while the store is rebuilt.
+#: Seconds between two checks whether the store is usable again, while reads are postponed.
 _RETRY_INTERVAL: Final = 0.05
 
 
 @dataclass(slots=True, eq=False)
 class _Read:
+    """The arguments of one call of `Reads.start`."""
+
     function: Callable[[Reader, Context, bytes | None], object]
     label: str
     time_limit: float
@@ -48,29 +77,39 @@ class _Read:
 
 @dataclass(slots=True)
 class _Group:
-    """Reads that share a thread and a snapshot of the store, which is opened after all began."""
+    """Reads that share a thread and a snapshot of the store.
 
+    The thread and the event loop use this object at the same time. They need no lock, because
+    `append`, `pop` and `popleft` of a deque are atomic.
+    """
+
+    #: The thread takes reads from the left end. The event loop takes them back from the right end.
     waiting: deque[_Read]
-    #: With the result, or with the exception.
+    #: The reads that the thread has run, each with its result and its exception.
     finished: deque[tuple[_Read, object, BaseException | None]] = field(default_factory=deque)
+    #: The read that the thread is running now.
     running: _Read | None = None
+    #: The snapshot. The thread opens it for the first read, and the event loop closes it.
     reader: StoreReader | None = None
 
 
 class Reads:
-    """Usually one thread runs all reads. A slow read keeps its thread, and others get a new one."""
+    """The queue and the threads for the reads of one member. Use it on the event loop."""
 
     def __init__(self, replica: Replica, threads: Threads) -> None:
         self._replica = replica
         self._threads = threads
+        #: The reads that belong to no group yet.
         self._queue: deque[_Read] = deque()
         #: The reads that have failed because the store is not usable. They run again later.
         self._postponed: deque[_Read] = deque()
+        #: The threads that wait for a group.
         self._idle: list[InterruptibleExecutor] = []
+        #: The number of running groups.
         self._busy = 0
         #: The labels of the slow reads that are running.
         self._slow: list[str] = []
-        #: A group is younger than `_SHARE_SECONDS`. New reads wait for it.
+        #: True while a running group is younger than `_SHARE_SECONDS`. No other group starts then.
         self._has_new_group = False
         self._is_closed = False
 
@@ -89,7 +128,7 @@ class Reads:
         threads are in code that does not end, and with NodeStopped after `close`.
 
         Args:
-            label: names the read in errors. Reads with equal labels share the limit `MAX_SLOW`.
+            label: names the read in errors. It also identifies the function for `MAX_SLOW`.
 
         Raises:
             NodeStopped: `close` was called already.
@@ -112,7 +151,10 @@ class Reads:
         return await future
 
     def close(self) -> None:
-        """End the idle threads. The cancelled tasks of `Threads.background` end the others."""
+        """Fail the waiting reads, and end the idle threads.
+
+        The running groups end when the member cancels the tasks of `Threads.background`.
+        """
         self._is_closed = True
         _fail(self._queue, NodeStopped("the node has stopped"))
         _fail(self._postponed, NodeStopped("the node has stopped"))
@@ -120,6 +162,7 @@ class Reads:
             self._idle.pop().interrupt(Interrupted)
 
     def _start_group(self) -> None:
+        """Start a group for the reads in the queue, if the limits allow it."""
         if self._has_new_group or not self._queue or self._is_closed:
             return
         if self._threads.abandoned >= MAX_THREADS:
@@ -136,7 +179,9 @@ class Reads:
         return len(self._slow) < MAX_SLOW or read.label not in self._slow
 
     async def _serve(self) -> None:
-        group, self._queue = _Group(self._queue), deque()
+        """Take the reads of the queue as a group, run them on a thread, and deliver the results."""
+        group = _Group(self._queue)
+        self._queue = deque()
         if len(self._slow) >= MAX_SLOW:
             self._queue.extend(filterfalse(self._may_run, group.waiting))
             group.waiting = deque(filter(self._may_run, group.waiting))
@@ -145,9 +190,11 @@ class Reads:
         job = thread.run(self._run_group, group)
         try:
             await asyncio.wait([job], timeout=_SHARE_SECONDS)
+            # A thread that has not started its read yet is not slow, and another would not help.
             while not job.done() and group.running is None:
                 await asyncio.wait([job], timeout=_SHARE_SECONDS)
-            with suppress(IndexError):  # the thread takes them from the other end
+            # Return the waiting reads to the queue. The thread can take the last one at any moment.
+            with suppress(IndexError):
                 while True:
                     if not (read := group.waiting.pop()).future.done():
                         self._queue.appendleft(read)
@@ -168,6 +215,7 @@ class Reads:
                 self._slow.remove(slow.label)
             job.cancel()
             self._deliver(group)
+            # Normally all reads have their outcome by now. The stop of the member can leave some.
             group.waiting.extend(filter(None, [group.running]))
             _fail(group.waiting, NodeStopped("the node has stopped"))
             if group.reader is not None:
@@ -179,10 +227,12 @@ class Reads:
     async def _wait_for_slow_read(
         self, group: _Group, thread: InterruptibleExecutor, job: asyncio.Future[None]
     ) -> None:
-        seconds = 0.0  # it counts the checks, so that a pause of the process does not count
+        """Wait until the thread has ended its read. After the time limit, abandon the thread."""
+        # The sum of the intervals, not a clock: a pause of the process must not use up the limit.
+        seconds = 0.0
         while not job.done():
             self._deliver(group)
-            # No limit counts the requests of the ended reads.
+            # Free the data of reads whose callers have gone. No limit counts its bytes any more.
             self._queue = deque(read for read in self._queue if not read.future.done())
             seconds += _SHARE_SECONDS
             if (read := group.running) is not None:
@@ -193,12 +243,13 @@ class Reads:
                     self._threads.abandon(thread, problem)
                     return
                 if read.future.done() and group.reader is not None:
+                    # The caller has gone, and the store's file grows while a snapshot is open.
                     group.reader.close()
             await asyncio.wait([job], timeout=_SHARE_SECONDS)
         self._idle.append(thread)
 
     def _run_group(self, group: _Group) -> None:
-        """Run the reads on the thread."""
+        """Run the reads of `group` until none is waiting. This method runs on the thread."""
         state: tuple[Reader, Context, bytes | None] | None = None
         while True:
             try:
@@ -259,6 +310,7 @@ class Reads:
 
 
 def _fail(reads: deque[_Read], error: Exception) -> None:
+    """Empty `reads`, and fail each read with a copy of `error`. A thread may take reads, too."""
     with suppress(IndexError):
         while True:
             if not (future := reads.popleft().future).done():

@@ -1,4 +1,9 @@
-"""`Service`: the part of a program that answers requests which are not log entries."""
+"""`Service`: the handlers of a program for calls that are not log entries, and their `Caller`.
+
+With `Raft.propose`, the caller chooses the entry. With a `Service`, the caller sends a request, and
+the leader's program decides what to append. Replicated objects are built on it. It has no relation
+to a gRPC service. `raft/node/service/service_host.py` calls the handlers.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +39,7 @@ class Caller(NamedTuple):
 
 @lru_cache(maxsize=1024)
 def _owner_of(caller: Caller) -> bytes:
+    """See `Caller.owner`. Each request needs the hash, so the results are cached."""
     if caller == ("", True):
         return bytes(8)
     return blake2b(f"{caller.is_administrator} {caller.name}".encode(), digest_size=8).digest()

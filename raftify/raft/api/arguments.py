@@ -1,4 +1,8 @@
-"""Checks for the arguments of `Raft`, mostly of `bootstrap` and `open`. They raise ConfigError."""
+"""Checks for the arguments of `Raft`, mostly of `bootstrap` and `open`. They raise ConfigError.
+
+Some functions also create the object that the arguments describe: the `Config` of the node, its
+gRPC transport, or its `ClusterSettings`. No function here opens a port or the storage.
+"""
 
 from __future__ import annotations
 
@@ -61,7 +65,11 @@ def check_machine(address_name: str, address: str, machine_name: str, machine: o
 
 
 def node_config(config: Config, addresses: Iterable[str | None]) -> Config:
-    """Return the settings of a node that uses gRPC, and that clients can call at `addresses`."""
+    """Return `config` with the settings from the environment, for a node that uses gRPC.
+
+    With a secret, the node creates its own certificate. That certificate must name each host at
+    which clients can call the node: those of `addresses`, and loopback.
+    """
     config = with_environment(config)
     if not isinstance(config.tls, SecretTls):
         return config
@@ -80,7 +88,8 @@ def create_transport(
     """Check the addresses of this node; return a transport that will listen on them."""
     listen = address if listen_address is None else Address.parse(listen_address)
     peer = None if peer_address is None else reachable_address("peer_address", peer_address)
-    # If only `address` is outside loopback, a proxy forwards the calls of other machines.
+    # `address` needs protection even if the node listens on loopback: a proxy then forwards the
+    # calls of other machines.
     if warning := check_protected(config, filter(None, (listen, address, peer))):
         logger.warning("%s", warning)
     if peer is None:
@@ -99,7 +108,7 @@ def cluster_settings(
     *,
     create: bool,
 ) -> ClusterSettings:
-    """Check these arguments of `Raft.open`, and return them.
+    """Check the arguments of `Raft.open` that describe the cluster, and return them together.
 
     Raises:
         ConfigError: an argument is invalid.
@@ -116,6 +125,8 @@ def cluster_settings(
     if not wanted:
         raise ConfigError("cluster is empty: list the addresses of the nodes, also of this one")
     addresses = tuple(dict.fromkeys(reachable_address("cluster", each) for each in wanted))
+    # A single string may be a DNS name with a record for each node. Its response can be incomplete,
+    # so only `initial_size` can show that all nodes of a new cluster have answered.
     is_dns_name = isinstance(cluster, str) and cluster != address
     return ClusterSettings(
         addresses=addresses,
@@ -141,6 +152,7 @@ def machine_name(name: str, config: Config) -> str:
 
 
 def check_term(term: object) -> int:
+    """Return `term` if a leader can have it: an integer of 64 bits that is at least 1."""
     if isinstance(term, bool) or not isinstance(term, int) or not 1 <= term < 1 << 64:
         raise ConfigError(
             f"term must be the term in which this node leads, at least 1, not {short_repr(term)}"

@@ -1,4 +1,18 @@
-"""Joining and leaving: the implementation of `Raft.request_id`, `join_cluster` and `leave`."""
+"""Joining and leaving: the implementation of `Raft.join_cluster` and `Raft.leave`.
+
+Both calls ask the leader for a membership change. The response can be lost, and another change can
+be pending. So both repeat their request until their deadline, which is safe.
+
+A joining node does not know the leader yet. So `join` checks the tickets, and calls the members
+that its own ticket names, with a temporary client. It returns when this node has received a
+membership that contains it. If the nodes of all tickets are voters already, it needs no leader.
+
+A leaving node must not stop too early. Example: node 2 leaves the voters 1 and 2. Leader 1 commits
+the removal, but restarts before it has persisted the commit index. Node 1 then uses the old
+membership, and needs the vote of node 2 to lead again. So `leave` has three steps: request the
+removal, wait until a majority of the remaining voters has persisted it, and stop the node. `force`
+omits the second step. If a step fails, `leave` raises and does not stop the node.
+"""
 
 from __future__ import annotations
 
@@ -47,9 +61,11 @@ async def join(
         )
     voters = state.membership.conf_state.voters
     if state.cluster_uid == own.cluster_uid and all(t.reserved_id in voters for t in tickets):
-        return  # The program may have to start further nodes before there can be a leader.
+        # Do not wait for a leader: the program may have to start further nodes for a quorum.
+        return
     state.joining_cluster_uid = own.cluster_uid
-    # The request does not notice a failure of this node, and would wait until its deadline.
+    # The request does not notice a failure of this node, and would wait until its deadline. So it
+    # runs in a task, and `wait_forever_until` raises NodeStopped as soon as the node stops.
     request = asyncio.create_task(_add_nodes(node, tickets, own, deadline))
     request.add_done_callback(lambda _: state.notify())
     try:
@@ -100,7 +116,7 @@ def _find_own_ticket(state: NodeState, tickets: Sequence[ClusterJoinTicket]) -> 
 async def _add_nodes(
     node: RaftNode, tickets: Sequence[ClusterJoinTicket], own: ClusterJoinTicket, deadline: Deadline
 ) -> None:
-    """Ask the leader to add the nodes of all tickets."""
+    """Ask the leader to add the nodes of all tickets. Repeat the request until `deadline`."""
     others = [Peer(t.reserved_id, t.raft_addr) for t in tickets if t.reserved_id != own.reserved_id]
     known = [own.leader_addr, *(peer.address for peer in own.peers.values())]
     addresses = list(dict.fromkeys(a for a in known if a and a != own.raft_addr))
@@ -149,6 +165,7 @@ async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
 
 
 async def _remove_self(node: RaftNode, deadline: Deadline, *, force: bool) -> None:
+    """Ask the leader to remove this node. Repeat the request until `deadline`."""
     node_id = node.state.node_id
     change = ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.REMOVE_NODE, node_id),))
     while True:
@@ -180,8 +197,8 @@ async def _remove_self(node: RaftNode, deadline: Deadline, *, force: bool) -> No
 async def _wait_for_confirmation(node: RaftNode, deadline: Deadline) -> None:
     """Wait until a majority of the remaining voters has persisted the removal.
 
-    Until then they may need this node's vote: the leader that confirmed the change may fail, or may
-    be this node (etcd-io/etcd#10563).
+    Until then, the remaining voters may need this node's vote: the leader that confirmed the change
+    may fail, or may be this node (etcd-io/etcd#10563).
     """
     while not await node.confirm_removal(
         for_seconds=min(node.config.tick_interval, deadline.remaining())

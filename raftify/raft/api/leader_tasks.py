@@ -1,4 +1,22 @@
-"""LeaderTask: runs a user's callbacks while this node leads; see `Raft.on_leader_change`."""
+"""LeaderTask: runs a user's callbacks while this node leads; see `Raft.on_leader_change`.
+
+A node that has just won an election has not yet applied all entries of earlier terms, and it may be
+deposed already. Work that starts at that moment would see an old state. So a task waits until the
+node leads, then requests a read index, and waits until that index is applied.
+
+Example: node 2 wins term 5. After the read index is applied, `start(5)` runs in a separate task. It
+raises an exception, which is logged, and it is called again after 0.1 s. The delay doubles up to
+30 s. When node 2 loses the leadership, the task of `start` is cancelled. After that task has ended,
+`stop(5)` is called. `close` and the stop of the node end a leadership in the same way.
+
+Invariants:
+
+- The calls of `start` and `stop` never overlap.
+- `start` is not called again in a term in which it has returned.
+- `stop` is called once for each term in which `start` was called. A cancellation does not
+  interrupt it.
+- An exception of a callback does not stop the node.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +62,7 @@ class LeaderTask:
         await asyncio.wait([self._task])
 
     async def _follow(self) -> None:
+        """Run the callbacks for each confirmed leadership, until the node stops."""
         state = self._node.state
         with suppress(NodeStopped):
             while True:
@@ -59,7 +78,8 @@ class LeaderTask:
 
         The state machine has then applied all entries that were committed in earlier terms.
         """
-        node, timeout = self._node, self._node.config.proposal_timeout
+        node = self._node
+        timeout = self._node.config.proposal_timeout
         try:
             index = await node.api.read_index(timeout=timeout)
             await node.state.wait_for_applied(index, timeout=timeout)
@@ -73,6 +93,7 @@ class LeaderTask:
         return self._node.state.is_leader and self._node.state.term == term
 
     async def _lead(self, term: int) -> None:
+        """Run `start` until the leadership of `term` ends, and then run `stop`."""
         start = asyncio.create_task(self._run_start(term), name=f"raftify-leader-of-term-{term}")
         try:
             await self._node.state.wait_forever_until(lambda: not self._leads(term))
@@ -82,20 +103,24 @@ class LeaderTask:
 
     async def _run_start(self, term: int) -> None:
         """Call `start` until it returns. After an exception, call it again with a growing delay."""
-        loop, task, delay = asyncio.get_running_loop(), asyncio.current_task(), _MIN_DELAY
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
+        delay = _MIN_DELAY
         assert task is not None
         # Leadership may be lost between the creation and the start of this task.
         while self._leads(term):
-            self._started_term, started = term, loop.time()
+            self._started_term = term
+            started = loop.time()
             # The callback may replace the CancelledError by another exception.
             if await self._call(self._start, term) or task.cancelling():
                 return
             if loop.time() - started > _MAX_DELAY:
-                delay = _MIN_DELAY
+                delay = _MIN_DELAY  # `start` has worked for a long time, so this failure is new
             await asyncio.sleep(delay)
             delay = min(2 * delay, _MAX_DELAY)
 
     async def _run_stop(self, start: asyncio.Task[None], term: int) -> None:
+        """Cancel the task `start` and wait for its end. Call `stop` if the callback had begun."""
         start.cancel()
         await asyncio.wait([start])
         if self._stop is not None and self._started_term == term:

@@ -1,4 +1,13 @@
-"""NodeMonitor: the health and the report of a node, for other threads and event loops."""
+"""NodeMonitor: the health and the report of a node, for other threads and event loops.
+
+The state of a node belongs to its event loop. But a health endpoint or an exporter of metrics often
+runs on another thread, and must also answer before the node starts and after it stops. So the
+monitor runs each check on the node's event loop, and returns a `concurrent.futures.Future`. Without
+a running node, the future is finished at once: the health says why, and there is no report.
+
+A monitor can outlive a node. Example: a `Node` creates its monitor in its constructor, and calls
+`follow` after each start. An exporter keeps this one monitor, and always sees the current node.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +37,16 @@ class NodeMonitor:
 
     Attributes:
         address, config: those of the node.
-        has_failed_to_start: the class that starts the node sets it if it could not create one.
+        has_failed_to_start: True if the node could not be created. The class that starts the node
+            sets this attribute.
     """
 
     def __init__(self, address: str, config: Config, node: RaftNode[Any] | None = None) -> None:
-        self.address, self.config = address, config
+        self.address = address
+        self.config = config
         self.has_failed_to_start = False
         self._node = node
+        #: One object for each open block of `measure_latencies`.
         self._exporters: set[object] = set()
 
     def follow(self, other: NodeMonitor) -> None:
@@ -62,14 +74,15 @@ class NodeMonitor:
         """Start to read the health and the report. The result is None if the node is not running.
 
         Both are read at one moment on the node's event loop. A caller on that loop gets a finished
-        future. Others should wait with a timeout, because the loop may be blocked.
+        future. Other callers should wait with a timeout, because the loop may be blocked.
         """
 
         async def check_and_read(node: RaftNode[Any]) -> tuple[Health, NodeReport] | None:
             await node.readiness.check()
             return _read(node)
 
-        node, own_loop = self._node, None
+        node = self._node
+        own_loop = None
         with suppress(RuntimeError):
             own_loop = asyncio.get_running_loop()
         if node is None or node.state.loop is None or not node.state.loop.is_running():
@@ -91,6 +104,7 @@ class NodeMonitor:
                 self._node.context.latencies.exporters.discard(exporter)
 
     def _measure(self) -> None:
+        """Let the current node record latencies for each open block of `measure_latencies`."""
         if self._node is not None:
             for exporter in self._exporters.copy():
                 self._node.context.latencies.add_exporter(exporter)

@@ -1,4 +1,15 @@
-"""Class `Raft`: the framework's API for the program that runs a node."""
+"""Class `Raft`: the framework's API for the program that runs a node.
+
+The class has no state of the algorithm. Its methods check their arguments, choose the default
+timeout, and call a part of `RaftNode`. A call that only the leader can process goes through
+`LeaderClient`, which finds the leader and repeats the call after a retryable error.
+
+There are two ways to create a node. `bootstrap` takes an id and a storage, as in raftify for Rust.
+`open` takes a directory and the addresses of the cluster, and the node finds its id itself.
+
+The calls that change the membership are in `MembershipChanges`, which the client also has. The
+calls for a `Service` are in `ServiceCalls`.
+"""
 
 from __future__ import annotations
 
@@ -102,9 +113,12 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
 
     def __init__(self, node: RaftNode[Machine_co]) -> None:
         self._node: RaftNode[Machine_co] = node
+        #: `MembershipChanges` reads it.
         self._tls = node.config.tls
         self._monitor = NodeMonitor(str(node.state.address), node.config, node)
+        #: The task of `run`, if `async with` has started the node.
         self._task: asyncio.Task[None] | None = None
+        #: Cancels the `async with` block if `_task` fails.
         self._block: InterruptedBlock | None = None
 
     # -- start and stop ---------------------------------------------------------------------
@@ -309,7 +323,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
                     is_member, timeout=deadline.remaining(), what="joining the cluster"
                 )
                 await self.read_index(timeout=deadline.remaining())
-                if is_member():  # the membership on an old disk can be old
+                # Check again: the first check may have seen an outdated membership from the disk.
+                if is_member():
                     return
         except (DeadlineExceeded, NoLeader) as error:
             reason = f"it waits for {state.waiting_for}" if state.waiting_for else str(error)
@@ -536,18 +551,21 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
             NodeStopped: this node stopped.
         """
-        wanted, node = data if type(data) is bytes else payload(data), self._node
+        wanted = data if type(data) is bytes else payload(data)
+        node = self._node
         if wait_for_apply is not True:
             check_bool("wait_for_apply", wait_for_apply)
         timeout = seconds(timeout, node.config.proposal_timeout)
-        loop, calls = node.state.check_loop(), node.context.latencies.write
-        start = calls.sample(loop.time()) if calls.is_on else None  # optimized: `Calls.measure`
+        loop = node.state.check_loop()
+        calls = node.context.latencies.write
+        start = calls.sample(loop.time()) if calls.is_on else None  # `Calls.measure` is slower
         try:
             if term is not None:
                 return await node.api.propose(wanted, timeout=timeout, term=check_term(term))
             last_error = None
             if node.state.is_leader:
-                # Optimized: the first attempt of a leader needs no closure and no coroutine.
+                # A leader makes its first attempt directly. This saves the closure and the
+                # coroutine of `leader.call`, which repeats the proposal after a retryable error.
                 deadline = loop.time() + timeout
                 try:
                     return await node.context.queue.put_proposal(wanted, loop, deadline)
@@ -616,7 +634,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
 
         The read is linearizable on every node: it sees all writes that were acknowledged before the
         call (thesis section 6.4). Concurrent reads share one request to the leader. Cancelling
-        the call interrupts `query` only if that is a coroutine function.
+        the call interrupts the state machine's `query` only if that is a coroutine function.
 
         Args:
             stale: answer immediately from the local state, which may be old.
@@ -628,7 +646,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             NoLeader, DeadlineExceeded: no response within `timeout` seconds.
             Overloaded: `Config.max_pending_requests` reads are waiting.
         """
-        node, question = self._node, payload(data, "a query")
+        node = self._node
+        question = payload(data, "a query")
         timeout = seconds(timeout, node.config.proposal_timeout)
         if check_bool("stale", stale):
             node.state.check_loop()
@@ -704,7 +723,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         Raises:
             DeadlineExceeded: no leader within `timeout` seconds.
         """
-        state, leader_id = self._node.state, INVALID_ID
+        state = self._node.state
+        leader_id = INVALID_ID
         timeout = seconds(timeout, self._node.config.proposal_timeout)
 
         def has_leader() -> bool:

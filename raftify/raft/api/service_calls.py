@@ -1,4 +1,10 @@
-"""The calls of `Raft` for a program that computes its entries on the leader."""
+"""The calls of `Raft` for a program that computes its entries on the leader.
+
+Each member calls `serve` with its `Service`. `request` on any member then reaches the handler on
+the leader, which appends entries through a `Leadership`. These entries have a header that no client
+can propose. A `Leadership` works only in its term, so a deposed leader cannot append an entry that
+it has computed from an old state.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +55,7 @@ class Leadership:
 
     @property
     def available_bytes(self) -> int:
-        """The size of entries that the quota admits now, on this leader and on a quorum.
+        """The bytes of entries that the quota admits now, on this leader and on a quorum.
 
         It does not include the reserve. The calls of `append` in the current iteration of the
         event loop are not yet subtracted.
@@ -88,8 +94,8 @@ class Leadership:
         """Return the `program_version` of each reachable member, also of this one, by its id.
 
         A member is missing when its connection has failed, or after an election timeout without a
-        message. Its version is empty until its first message, so that a new leader does not
-        overlook it.
+        message. Before its first message, a member has an empty version. So a new leader does not
+        overlook a member that it has not heard from yet.
         """
         activity = self._node.context.activity
         members = sorted(self._node.state.membership.member_ids())
@@ -132,13 +138,15 @@ class ServiceCalls:
             UnsupportedCommand: the leader's program has no service.
             RaftifyError: an error of the service, or one of those of `propose`.
         """
-        wanted, node = data if type(data) is bytes else payload(data, "a request"), self._node
+        wanted = data if type(data) is bytes else payload(data, "a request")
+        node = self._node
         timeout = seconds(timeout, node.config.proposal_timeout)
         loop = node.state.check_loop()
         with node.context.latencies.write.measure():
             last_error = None
             if node.state.is_leader:
-                # Optimized: the first attempt of a leader needs no closure and no coroutine.
+                # A leader makes its first attempt directly. This saves the closure and the
+                # coroutine of `leader.call`, which repeats the request after a retryable error.
                 deadline = loop.time() + timeout
                 try:
                     return await node.service.request(wanted, timeout=timeout)

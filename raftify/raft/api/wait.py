@@ -130,6 +130,7 @@ class Watch:
     def __init__(self, node: RaftNode, interval: float) -> None:
         self._node = node
         self._interval = interval
+        #: The last value of the iterator, and the time of the event loop at which it was read.
         self._last: Metrics | None = None
         self._last_time = 0.0
 

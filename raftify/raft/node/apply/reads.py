@@ -1,4 +1,31 @@
-"""ReadBatcher: lets concurrent reads share their work (thesis section 6.4)."""
+"""ReadBatcher: lets concurrent reads share their work (thesis section 6.4).
+
+A linearizable read needs a read index: the leader's commit index, which a quorum confirms with a
+round of heartbeats. The node must then apply that index before it answers. A round, a timer and a
+thread switch for each read would cost far more than the read. So reads that begin together, and
+have about the same timeout, form a batch. One task does the work for the whole batch.
+
+Example: 100 queries arrive at node 2. The first one opens a batch, and the others join it until its
+task starts. The task closes the batch, gets read index 7 from the leader, and waits until node 2
+has applied entry 7. It then passes the queries to one function, an `AnswerQueries`. A read that
+arrives during the round opens the next batch, because a write at index 8 may be acknowledged by
+then. That batch collects reads until the round has ended, but for at most 10 ms.
+
+A read without a query only returns the index. A batcher for stale reads requests no index. `read`
+is for a caller that has a task, and `start` returns a future for a caller without a task. A node
+has one batcher for its program, and three for the kinds of reads in `NodeService.query`.
+
+Invariants:
+
+- A batch accepts no further reads when it requests its read index. So the index includes all writes
+  that were acknowledged before any read of the batch began.
+- A batch has one deadline, that of its first read. At the deadline, after an error of the batch,
+  and when the node stops, all reads that have no result fail.
+- A cancelled read or a failed query does not affect the other reads. The task of a batch is
+  cancelled when its last read is released.
+- A batcher holds at most `Config.max_pending_requests` reads, and refuses more with Overloaded. A
+  read counts until it is released: by `read` at its end, or else with its batch or at a tick.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +46,8 @@ from raftify.raft.node.shared.context import NodeContext
 
 #: Reads share a batch only if their timeouts differ by less than this number of seconds.
 _TIMEOUT_STEP: Final = 0.01
-#: Seconds for which a batch collects reads while the previous one waits for its read index. A round
-#: costs each member as much as dozens of reads.
+#: Maximum seconds for which a batch collects reads while the previous batch waits for its read
+#: index. Larger batches save rounds, and a round costs each member as much as dozens of reads.
 _COLLECT_SECONDS: Final = 0.01
 
 
@@ -34,7 +61,8 @@ class _Batch:
     timeout: float
     #: Runs `ReadBatcher._process`.
     task: asyncio.Task[None] = field(init=False)
-    #: The futures of all reads that count for the limit. The values are True, for `pop`.
+    #: The futures of the reads that are not released yet. This is an ordered set: the values are
+    #: True, so that `pop` shows whether a future was present.
     futures: dict[asyncio.Future[Any], bool] = field(default_factory=dict)
     #: The futures of the reads that need only the read index.
     index_reads: list[asyncio.Future[int]] = field(default_factory=list)
@@ -43,11 +71,7 @@ class _Batch:
 
 
 class ReadBatcher:
-    """Lets concurrent reads share one request to the leader, one timer and one thread switch.
-
-    Invariant: a batch accepts no further reads when it asks the leader. So its read index includes
-    all writes that were acknowledged before any of its reads began.
-    """
+    """Forms batches of reads, and answers each batch after one request for a read index."""
 
     def __init__(
         self,
@@ -61,8 +85,8 @@ class ReadBatcher:
 
         Args:
             answer: starts the queries of a batch, and resolves their futures.
-            read_index: requests a read index within a timeout. None: the reads are stale.
-            calls: records the reads. None: the transport does.
+            read_index: requests a read index within a timeout in seconds. None for stale reads.
+            calls: records the durations and errors of `read`. None if the caller records them.
         """
         self._state = context.state
         self._background = context.background
@@ -71,17 +95,19 @@ class ReadBatcher:
         self._read_index = read_index
         self._runner = runner
         self._answer = answer
-        #: The batches that still accept reads, by their timeout.
+        #: The batches that still accept reads, by `timeout // _TIMEOUT_STEP`.
         self._open: dict[float, _Batch] = {}
-        #: All batches that have a waiting caller.
+        #: The batches with a read that is not released. A dict keeps the order for simulations.
         self._batches: dict[_Batch, None] = {}
         #: Done when the latest request for a read index has ended.
         self._round: asyncio.Future[None] | None = None
+        #: The number of reads that are not released, in all batches.
         self._waiting = 0
 
     async def read_index(self, timeout: float) -> int:
         """See `Raft.read_index`. It also waits for the repair of a wrong or damaged state."""
-        runner, end = self._runner, asyncio.get_running_loop().time() + timeout
+        runner = self._runner
+        end = asyncio.get_running_loop().time() + timeout
         index: int = await self.read(None, timeout)
         if not runner.condition.may_read:
             with naming_timeout(timeout):
@@ -106,7 +132,10 @@ class ReadBatcher:
                     future.set_exception(make_error())
 
     def on_tick(self) -> None:
-        """Release the ended queries of `start` in slow batches. No limit counts their bytes."""
+        """Release the reads that have ended while a slow read keeps their batch alive.
+
+        Their data is dropped, too. The transport no longer counts its bytes, so it has no limit.
+        """
         for batch in list(self._batches):
             batch.queries[:] = [(f, b"" if f.done() else query) for f, query in batch.queries]
             self._release_ended(batch)
@@ -128,11 +157,12 @@ class ReadBatcher:
 
     async def read(self, query: bytes | None, timeout: float) -> Any:
         """Return the result of `Raft.query` or, without a query, of `Raft.read_index`."""
-        loop, calls = self._state.check_loop(), self._calls
+        loop = self._state.check_loop()
+        calls = self._calls
         if self._waiting >= self._limit:
             with calls.measure():
                 raise self._overloaded()
-        start = calls.sample(loop.time()) if calls.is_on else None  # optimized: `Calls.measure`
+        start = calls.sample(loop.time()) if calls.is_on else None  # `Calls.measure` is slower
         batch = self._open.get(timeout // _TIMEOUT_STEP) or self._open_batch(timeout)
         future = loop.create_future()
         if query is None:
@@ -168,6 +198,7 @@ class ReadBatcher:
             self._release(batch, count)
 
     def _open_batch(self, timeout: float) -> _Batch:
+        """Create a batch. Its task starts in the next iteration of the event loop."""
         loop = asyncio.get_running_loop()
         batch = self._open[timeout // _TIMEOUT_STEP] = _Batch(loop.time() + timeout, timeout)
         self._batches[batch] = None
@@ -177,10 +208,12 @@ class ReadBatcher:
         return batch
 
     def _close(self, batch: _Batch) -> None:
+        """Let `batch` accept no further reads. A newer batch may have its key already."""
         if self._open.get(batch.timeout // _TIMEOUT_STEP) is batch:
             del self._open[batch.timeout // _TIMEOUT_STEP]
 
     def _on_done(self, batch: _Batch, task: asyncio.Task[None]) -> None:
+        """Pass the error of the batch's task to the reads without a result, and release all."""
         self._close(batch)
         if error := self._state.stopped_error() if task.cancelled() else task.exception():
             if type(error) is TimeoutError:
@@ -194,7 +227,9 @@ class ReadBatcher:
         self._release_ended(batch)
 
     async def _process(self, batch: _Batch, timeout: float) -> None:
-        loop, index = asyncio.get_running_loop(), 0
+        """Close `batch`, wait until its read index is applied, and answer its reads."""
+        loop = asyncio.get_running_loop()
+        index = 0
         if self._round is not None and not self._round.done():
             await asyncio.wait([self._round], timeout=min(_COLLECT_SECONDS, timeout / 10))
         self._close(batch)

@@ -1,4 +1,28 @@
-"""Authenticator: proves this node's identity to peers, and verifies theirs (decision 24)."""
+"""Authenticator: proves this node's identity to peers, and verifies theirs (decision 24).
+
+A forged Raft message could depose the leader or replace the log. So a node accepts messages only
+from senders that prove their membership. The secrets are the store ids, which only members know; a
+proof is an HMAC with a store id as its key. The local membership alone cannot decide, because it
+may be old: a node must also accept a leader that it does not know yet (thesis section 4.1).
+
+Example: node 1 knows the members 1, 2 and 3. Node 2 proves the store id that the membership has for
+node 2. Another proof means that its disk was replaced, and is rejected with StoreIdMismatch. Node 4
+was added while node 1 was stopped, so node 1 cannot check its store id. Node 4 proves the store id
+of node 1 instead. If the membership has no store id for a member yet, the first proof of that
+member is saved, and its later proofs must be equal.
+
+The class also creates the handshakes of this node, and gives the role to a caller (`identify`). It
+signs the rejections NodeRemoved and StoreIdMismatch, and checks those of peers, because they can
+stop a node.
+
+Invariants:
+
+- With member certificates, each sender needs one. A known member needs that of its machine.
+- With `check_quorum`, a node that has a leader accepts no unknown sender except that leader.
+- An unknown sender needs no proof only while the other members cannot know this node's store id.
+- An unknown sender can send Raft messages, but a call with a handshake needs a known member.
+- The cached handshakes and checks are dropped when the membership or this node's identity changes.
+"""
 
 from __future__ import annotations
 
@@ -21,9 +45,8 @@ from raftify.raft.transport.protocol.handshake import (
 class Authenticator:
     """Decides whether a caller belongs to this cluster.
 
-    Store ids are the secrets: only members know them. A member in this node's membership proves
-    its own store id. A newer member, which this node does not know yet, proves the store id of this
-    node. `has_leader` returns True while this node leads or is in contact with a leader.
+    Args:
+        has_leader: returns True while this node leads or is in contact with a leader.
     """
 
     def __init__(self, context: NodeContext, has_leader: Callable[[], bool]) -> None:
@@ -34,15 +57,20 @@ class Authenticator:
         self._needs_certificate = tls is not None and bool(tls.node_name)
         #: For members whose store id is not in the membership yet: the proof at the first contact.
         self._first_contact = context.storage.known_store_ids()
-        #: Each batch of messages needs this node's handshake and a check of the sender's. These
-        #: are the results for members, by id. They are valid while `_inputs` is unchanged.
+        # Each batch of messages needs this node's handshake and a check of the sender's handshake.
+        # Both cost HMACs, so the results for members are cached.
+        #: This node's handshakes, by the id of the receiver.
         self._own: dict[int, Handshake] = {}
+        #: The last handshake of each member that has passed all checks, by the member's id.
         self._verified: dict[int, Handshake] = {}
+        #: The values from which both caches were computed.
         self._inputs: tuple[object, ...] = ()
         self._warn_of_own_identity()
 
     def _warn_of_own_identity(self) -> None:
-        state, logger = self._state, self._context.logger
+        """Log an error if the name in this node's certificate is not its name in the membership."""
+        state = self._state
+        logger = self._context.logger
         own = self._member(state.node_id)
         if self._needs_certificate and own is not None and own.name not in ("", state.name):
             logger.error(
@@ -64,6 +92,7 @@ class Authenticator:
         return handshake
 
     def _drop_old_results(self) -> None:
+        """Empty both caches if a value from which they were computed has changed."""
         state = self._state
         inputs = (
             state.identity, state.membership, state.durable_membership, state.address,
@@ -74,8 +103,11 @@ class Authenticator:
         self._inputs = inputs
 
     def _create_handshake(self, to_id: int) -> Handshake:
-        state, identity = self._state, self._state.identity
-        own_id, store_id, peer = identity.node_id, identity.store_id, self._member(to_id)
+        state = self._state
+        identity = self._state.identity
+        own_id = identity.node_id
+        store_id = identity.store_id
+        peer = self._member(to_id)
         return Handshake(
             cluster_id=identity.cluster_id,
             from_id=own_id,
@@ -98,14 +130,15 @@ class Authenticator:
     # -- callers ----------------------------------------------------------------------------
 
     def is_verified(self, handshake: Handshake) -> bool:
-        """Return True if this object has passed all checks with the current membership."""
+        """Return True if this `Handshake` object has passed all checks in this membership."""
         self._drop_old_results()
         return self._verified.get(handshake.from_id) is handshake
 
     def record_verified(self, handshake: Handshake) -> None:
         """Record that `handshake` has just passed all checks."""
         member = self._member(handshake.from_id)
-        # The checks of other senders also depend on the leader and on earlier contacts.
+        # For a sender without a store id in the membership, the result is not cached. It also
+        # depends on the current leader and on the first contact.
         if member is not None and member.store_id:
             self._verified[member.node_id] = handshake
 
@@ -163,6 +196,7 @@ class Authenticator:
             )
 
     def _check_member(self, member: Peer, handshake: Handshake) -> None:
+        """Check that the sender of `handshake` is `member`; see `check_sender` for the errors."""
         node_id, own_id = member.node_id, self._state.node_id
         if node_id == own_id:
             raise PeerRejected(f"the caller claims to be node {own_id}, which is this node")
@@ -188,6 +222,7 @@ class Authenticator:
         return self._first_contact.get(member.node_id, "")
 
     def _record_first_contact(self, node_id: int, proof: str) -> None:
+        """Expect `proof` from member `node_id` from now on, also after a restart."""
         context = self._context
         self._first_contact[node_id] = proof
         context.background.add(
@@ -198,6 +233,7 @@ class Authenticator:
     def _may_be_newer_member(self, handshake: Handshake) -> bool:
         """Return True if a sender outside the local membership is accepted (thesis section 4.1)."""
         state = self._state
+        # Each member knows the UID of its cluster.
         if state.cluster_uid and not handshake.cluster_uid:
             return False
         # A removed node knows the store ids, too, and could invent a new id. A node with a leader
@@ -208,6 +244,7 @@ class Authenticator:
             and handshake.from_id != state.leader_id
         ):
             return False
+        # The sender can prove this node's store id only if the members have received it.
         if state.membership.peers:
             own = state.membership.peers.get(state.node_id)
             expects_proof = own is None or bool(own.store_id)

@@ -1,4 +1,20 @@
-"""NodeService: the requests that this node processes itself, for local callers and for RPCs."""
+"""NodeService: the requests that this node processes itself, for local callers and for RPCs.
+
+This class is the local implementation of `NodeApi`; `RemoteNode` is the one that calls another
+node. It has little logic, and passes most calls to the part of the node that implements them. It
+does not check the roles of callers, and it forwards no request: `LeaderClient` does that. So a
+request for the leader fails with NotLeader on another node. Each use of the core is queued for the
+task of `RaftLoop`.
+
+There are three kinds of queries, each with a separate `ReadBatcher`:
+
+- By default, only the leader answers, after a quorum has confirmed it.
+- With `local`, any member answers, after it has applied a read index of the leader.
+- With `stale`, any node answers from its current state.
+
+When this node no longer leads, the default queries that wait for its state machine fail with
+NotLeader. Their callers then repeat them at the next leader.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +47,7 @@ from raftify.raft.wire.report import NodeReport
 
 
 class NodeService:
-    """Implements `NodeApi`. Requests for the leader fail with NotLeader on other nodes.
-
-    Everything that needs the core runs on the task of `RaftLoop`.
-    """
+    """Implements `NodeApi`, which describes the methods. It has no relation to `Service`."""
 
     def __init__(
         self,
@@ -110,9 +123,11 @@ class NodeService:
         return reads.start(data, timeout)
 
     def on_tick(self) -> None:
-        """Send the waiting queries of a former leader to the next one, because it may be stuck.
+        """Release the ended reads. On a former leader, fail the waiting queries with NotLeader.
 
-        The running query and its copies stay, because they could block the next leader, too.
+        The state machine of a former leader may be stuck, so the callers should ask the next
+        leader. The running query and the queries with equal data stay: they may be the cause, and
+        would block the next leader, too.
         """
         for reads in (self._leader_reads, self._local_reads, self._stale_reads):
             reads.on_tick()
@@ -153,6 +168,7 @@ class NodeService:
         state = self._state
         deadline = Deadline(timeout)
         await state.check_started()
+        # The snapshot gets the current membership, so the state must include that entry.
         await state.wait_until(
             lambda: state.applied >= state.membership.index,
             timeout=timeout,

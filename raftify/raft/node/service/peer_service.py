@@ -1,4 +1,23 @@
-"""PeerServiceImpl: the side of a node that its transport calls."""
+"""PeerServiceImpl: the side of a node that its transport calls.
+
+The class checks the handshake of each peer: the cluster, the receiver's id, the feature levels, a
+removal of the sender, and its proof (`Authenticator`). It records the address and the versions of
+an accepted peer. It queues the messages of peers for `RaftLoop`, and also the transport's reports
+about unreachable peers and sent snapshots.
+
+It also handles the opposite case: a peer rejects this node. NodeRemoved and StoreIdMismatch mean
+that this node must stop, but a single peer can be wrong. Example: node 3 of five voters was removed
+while it was stopped, and now restarts. Node 1 answers NodeRemoved. Node 3 logs it, and contacts the
+other members. When three of the four other voters have rejected it, it stops. One answer is enough
+if it confirms that a quorum has persisted the removal; see `report_rejected`.
+
+Invariants:
+
+- A new node that still looks for its cluster accepts no handshake.
+- Only NodeRemoved and StoreIdMismatch can stop this node. If the node has a membership, they count
+  only with the proof of a member.
+- An unchanged rejection of a peer is logged at most once in 30 s, except at the debug level.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +57,11 @@ _REPEAT_INTERVAL: Final = 30.0
 
 
 class PeerServiceImpl:
-    """Checks the handshakes of peers, and passes their messages to RaftLoop.
+    """Implements `PeerService`, which describes the methods.
 
-    `on_rejected(error)` is called when the cluster has rejected this node permanently; see
-    `report_rejected`.
+    Args:
+        on_rejected: is called when the cluster has rejected this node permanently; see
+            `report_rejected`.
     """
 
     def __init__(
@@ -69,7 +89,8 @@ class PeerServiceImpl:
         self._on_rejected = on_rejected
         #: Members that rejected this node permanently.
         self._rejected_by: set[int] = set()
-        #: The last error of each peer, and when it was logged. It repeats about once a second.
+        #: The last rejection by each peer, and the time of the event loop at which it was logged.
+        #: The transport tries again, so a rejection repeats about once a second.
         self._logged: dict[int, tuple[str, float]] = {}
         self._authenticator = authenticator
         self._removal = removal
@@ -112,6 +133,7 @@ class PeerServiceImpl:
             self._context.addresses.record_address(handshake.from_id, handshake.from_address)
 
     def _verify(self, handshake: Handshake) -> None:
+        """Run all checks of `check_handshake`, without the cache."""
         identity, membership = self._state.identity, self._state.membership
         self._authenticator.check_certificate(handshake)
         if handshake.cluster_id != identity.cluster_id:
@@ -120,7 +142,7 @@ class PeerServiceImpl:
                 f"{handshake.cluster_id!r}: check the addresses and Config.cluster_id"
             )
         if self._discovery.is_searching():
-            # The caller tries again soon. This node asks it for its cluster.
+            # The caller tries again soon. Meanwhile this node asks the caller about its cluster.
             self._discovery.record_caller(handshake.from_address, handshake.cluster_uid)
             raise NodeStopped("this node is new and looks for its cluster")
         check_cluster_uid(handshake.cluster_uid, self._state.cluster_uid, identity.cluster_id)
@@ -157,6 +179,7 @@ class PeerServiceImpl:
         self._call_if_running(lambda: self._context.raw.report_snapshot(node_id, status))
 
     def _call_if_running(self, call: Callable[[], None]) -> None:
+        """Queue `call` for the task of `RaftLoop`, unless the node has stopped."""
         try:
             self._queue.put_call(call)
         except NodeStopped:
@@ -178,7 +201,7 @@ class PeerServiceImpl:
         """
         is_from_member = self._authenticator.is_from_member
         if isinstance(error, NodeRemoved | StoreIdMismatch) and not is_from_member(node_id, error):
-            # Its text is not logged: it could advise the operator to delete data.
+            # The text of a forged error is not logged: it could advise the operator to delete data.
             error = PeerRejected(f"ignored {type(error).__name__} without the proof of a member")
         self._log_rejection(node_id, error)
         if not isinstance(error, NodeRemoved | StoreIdMismatch):
@@ -198,9 +221,9 @@ class PeerServiceImpl:
             self._monitor.contact_members_soon()
 
     def _log_rejection(self, node_id: int, error: RaftifyError) -> None:
-        """Log the error. It is a warning if it lasts, or if it says that this node must stop.
+        """Log a rejection. It is a warning if it lasts for 30 s, or if an operator must act.
 
-        Other errors are normal for a moment, for example while a lost disk is replaced.
+        Other rejections are normal for a moment, for example while a lost disk is replaced.
         """
         now = asyncio.get_running_loop().time()
         text, since = self._logged.get(node_id, ("", now))

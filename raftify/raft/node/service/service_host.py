@@ -1,4 +1,33 @@
-"""ServiceHost: passes requests, queries and streams to the program's `Service`, within limits."""
+"""ServiceHost: passes requests, queries and streams to the program's `Service`, within limits.
+
+The handlers of a `Service` can fail or never answer, and clients can call them at any rate. So this
+class adds the deadlines and the limits, and converts the exceptions. A program calls `serve`
+shortly after the start of its node. So in the first second, a node without a `Service` refuses
+requests and streams with a retryable error. Queries wait for that second if the state machine has
+no `query`.
+
+- A request runs only on the leader. Its future fails at the first tick after its deadline.
+- All queries of the node pass `answer_queries`, after their read index. They go to the `Service`
+  if it has `start_query`, and otherwise to the state machine. `ReadBatcher` has their limits.
+- A stream runs on any member. The client fetches each message with a call of `read_stream`.
+
+Example of a stream: a client calls `read_stream` without an id, and with a timeout of 10 s. The
+host creates the iterator, and starts a task that takes its next message. After 5 s there is none,
+so the client gets only an id, and calls again with it. The task has continued meanwhile. Its
+message is returned together with a new id. If the client does not call for 30 s, the stream is
+closed.
+
+Invariants:
+
+- A request is refused with Overloaded while `Config.max_pending_requests` requests or
+  `Config.max_send_queue_bytes` bytes are pending.
+- At most `Config.max_client_calls` streams are open. A further stream replaces the one that has
+  been idle the longest, or is refused if none is idle. Idle streams hold at most 16 MiB together.
+- A stream never skips a message. Each id is valid for one read, and the read of a closed stream
+  fails. A read also fails if it has no message and this node has no leader.
+- An exception of a handler fails only its call. Unless it is a RaftifyError, only the log has its
+  text.
+"""
 
 from __future__ import annotations
 
@@ -34,24 +63,30 @@ from raftify.raft.wire.records import StreamPart
 _START_SECONDS: Final = 1.0
 #: Seconds for which a stream remains open while its client does not read.
 _IDLE_SECONDS: Final = 30.0
-#: For the messages of all streams that arrive while their clients do not read.
+#: Maximum bytes of the messages that all streams hold while their clients do not read.
 _UNREAD_BYTES: Final = 16 << 20
-#: Seconds until the same failure of the service is logged again. A client can repeat it at will.
+#: Seconds until an exception of the same handler and class is logged again. Without this limit, a
+#: client could fill the log.
 _LOG_INTERVAL: Final = 10.0
 
 
 @dataclass(slots=True, eq=False)
 class _Stream:
+    """An open stream of a client."""
+
+    #: The iterator that `Service.stream` has returned.
     messages: AsyncIterator[bytes]
-    #: Takes the next message. It continues between two reads.
+    #: The task that takes the next message. Its result is None at the iterator's end. The task
+    #: continues between two reads, because a cancellation would end the iterator.
     step: asyncio.Task[bytes | None] | None = None
+    #: The time of the event loop at which the last read ended.
     last_read: float = 0.0
-    #: The size of the message that `step` has.
+    #: The size of the message that `step` has taken and that the client has not yet received.
     unread_bytes: int = 0
 
 
 class ServiceHost:
-    """Calls the service, and enforces the deadlines and the limits of its callers."""
+    """Calls the handlers of the `Service`, and enforces the deadlines and the limits."""
 
     def __init__(self, context: NodeContext, runner: StateMachineRunner) -> None:
         self._context = context
@@ -63,20 +98,24 @@ class ServiceHost:
         self._has_machine_query = type(runner.state_machine).query is not AbstractStateMachine.query
         has_certificate = config.tls is not None and config.tls.node_name
         name = context.state.name if has_certificate else ""
-        #: The caller of this node's program.
+        #: The `Caller` for the requests that this node's program makes.
         self.own_program = Caller(name, is_administrator=True)
+        #: True until `serve` is called, or until `_START_SECONDS` after the first tick.
         self._is_starting = True
         self._first_tick: float | None = None
-        #: The future, the deadline and the size of each request. Optimized: a finished request is
-        #: removed later, so that it needs no callback.
+        #: The future, the deadline and the size in bytes of each request, the oldest first. A
+        #: finished request is removed by a later request or tick, which saves a callback.
         self._requests: deque[tuple[asyncio.Future[bytes], float, int]] = deque()
         self._request_bytes = 0
-        #: The streams that wait for their client, the oldest first, and the others.
+        #: The streams that wait for their client's next read, by id, the oldest first.
         self._idle: dict[str, _Stream] = {}
+        #: The streams with a running call of `read_stream`.
         self._reading: list[_Stream] = []
+        #: By handler and class of exception: the time of the event loop for the next log line.
         self._no_log_until: dict[tuple[str, type], float] = {}
 
     def serve(self, service: Service) -> None:
+        """See `Raft.serve`."""
         if self._service is not None:
             raise ConfigError("this node has a service already: call `serve` only once")
         self._service = service
@@ -113,6 +152,7 @@ class ServiceHost:
         self._idle.clear()
 
     def _no_handler(self, handler: str) -> RaftifyError:
+        """Return the error for a call whose `handler` is missing. It is retryable at the start."""
         if self._service is not None:
             return UnsupportedCommand(
                 f"the service of {self._state.label} has no `{handler}`: check the addresses"
@@ -125,7 +165,11 @@ class ServiceHost:
         )
 
     def _failure(self, method: str, kind: type[RaftifyError], error: Exception) -> RaftifyError:
-        """Return the error for the caller. The text of other exceptions may be confidential."""
+        """Return the error for the caller of the handler `method`, which has raised `error`.
+
+        A RaftifyError is passed on. The text of another exception may be confidential, so it is
+        logged, and the caller gets a `kind` without that text.
+        """
         if isinstance(error, RaftifyError):
             return error
         key, now = (method, type(error)), asyncio.get_running_loop().time()
@@ -155,7 +199,10 @@ class ServiceHost:
         return future
 
     def _future_of(self, work: Awaitable[bytes]) -> asyncio.Future[bytes]:
-        """Return a future that can be failed, unlike a task. Its end cancels `work`."""
+        """Return a plain future with the outcome of `work`. The end of the future cancels `work`.
+
+        The node sets an exception at the deadline, and a task does not allow that.
+        """
         task = asyncio.ensure_future(work)
         future: asyncio.Future[bytes] = task.get_loop().create_future()
 
@@ -175,7 +222,9 @@ class ServiceHost:
         return future
 
     def _admit(self, size: int) -> RequestHandler:
-        config, requests = self._config, self._requests
+        """Return the handler for a request of `size` bytes, or raise the reason to refuse it."""
+        config = self._config
+        requests = self._requests
         if size > config.max_proposal_bytes:
             raise ProposalTooLarge(
                 f"the request has {size} bytes; Config.max_proposal_bytes allows "
@@ -235,6 +284,7 @@ class ServiceHost:
         step = stream.step
         self._reading.append(stream)
         try:
+            # Respond well before the caller's deadline: an error would end an idle stream.
             await asyncio.wait([step], timeout=timeout / 2)
             message = self._take(stream)
         except BaseException:
@@ -243,26 +293,30 @@ class ServiceHost:
         finally:
             self._reading.remove(stream)
         if message is None and step.done():
-            return StreamPart("", None)
+            return StreamPart("", None)  # the iterator has ended
         # A new id for each part: another client cannot guess it, and a repeated read is an error.
-        stream_id, stream.last_read = secrets.token_hex(16), loop.time()
+        stream_id = secrets.token_hex(16)
+        stream.last_read = loop.time()
         self._idle[stream_id] = stream
         return StreamPart(stream_id, message)
 
     def _take(self, stream: _Stream) -> bytes | None:
+        """Return the next message, or None if there is none yet or the iterator has ended."""
         step = stream.step
         assert step is not None
         if step.cancelled():
             raise self._state.stopped_error()
         if step.done():
-            stream.step, stream.unread_bytes = None, 0
+            stream.step = None
+            stream.unread_bytes = 0
             return step.result()
         if not self._state.leader_id:
-            # This member may be cut off, so that it learns of no changes.
+            # This member may be cut off from the others. Its stream would then be silent forever.
             raise NoLeader(f"{self._state.label} has no leader: continue on another member")
         return None
 
     def _open(self, data: bytes) -> _Stream:
+        """Create a stream. At the limit, close the stream that has been idle the longest."""
         if self._service is None or self._service.stream is None:
             raise self._no_handler("stream")
         limit = self._config.max_client_calls  # the transport gives one caller at most half
@@ -279,6 +333,7 @@ class ServiceHost:
             raise self._failure("stream", QueryFailed, error) from None
 
     async def _next(self, stream: _Stream) -> bytes | None:
+        """Take the next message from the iterator; return None at its end."""
         try:
             message = await anext(stream.messages)
             stream.unread_bytes = len(message)
@@ -290,12 +345,14 @@ class ServiceHost:
         if stream not in self._reading and (
             sum(each.unread_bytes for each in idle.values()) > _UNREAD_BYTES
         ):
-            # The next read fails, so the client knows that it must open another stream.
+            # Drop this stream with its message. The client's next read fails, so the client knows
+            # that it must open another stream.
             self._idle = {name: each for name, each in idle.items() if each is not stream}
             stream.step = None
         return message
 
 
 def _close(stream: _Stream) -> None:
+    """Cancel the step of `stream`. Python ends the iterator when its last reference is gone."""
     if stream.step is not None:
         stream.step.cancel()
