@@ -45,7 +45,7 @@ def _owner_of(caller: Caller) -> bytes:
     return blake2b(f"{caller.is_administrator} {caller.name}".encode(), digest_size=8).digest()
 
 
-RequestHandler = Callable[[bytes, Caller, float], Awaitable[bytes]]
+StartRequest = Callable[[bytes, Caller, float], Awaitable[bytes]]
 StartQuery = Callable[[bytes, asyncio.Future[bytes]], None]
 
 
@@ -95,7 +95,7 @@ class Service:
         ConfigError: a handler is not callable, or `start_query` is a coroutine function.
     """
 
-    request: RequestHandler | None = None
+    request: StartRequest | None = None
     start_query: StartQuery | None = None
     stream: Callable[[bytes], AsyncIterator[bytes]] | None = None
 

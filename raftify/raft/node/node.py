@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from functools import partial
 from random import Random
 from typing import Any, Final, Generic
 
@@ -267,16 +266,20 @@ class RaftNode(Generic[Machine_co]):
         """Create the parts that answer callers and peers."""
         context, discovery, runner = self.context, self._discovery, self._runner
         self.service = ServiceHost(context, runner)
-        batcher = partial(ReadBatcher, context, runner, self.service.answer_queries)
-        self.reads = batcher(self.leader.read_index, context.latencies.read)
+        answer = self.service.answer_queries
+        self.reads = ReadBatcher(
+            context, runner, answer, self.leader.read_index, context.latencies.read
+        )
         self.api: NodeService = NodeService(
             context,
             raft_loop=self._raft_loop,
             requests=self._requests,
             # The program has another batcher, so clients cannot use up its limit.
-            leader_reads=batcher(lambda t: self.api.read_index(timeout=t)),
-            local_reads=batcher(self.leader.read_index),
-            stale_reads=batcher(None),
+            leader_reads=ReadBatcher(
+                context, runner, answer, lambda t: self.api.read_index(timeout=t)
+            ),
+            local_reads=ReadBatcher(context, runner, answer, self.leader.read_index),
+            stale_reads=ReadBatcher(context, runner, answer, None),
             runner=runner,
             service=self.service,
             membership=self._membership,

@@ -55,7 +55,7 @@ from raftify.errors import (
 from raftify.raft.node.apply.queries import Query, machine_queries
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.service import Caller, RequestHandler, Service, StartQuery
+from raftify.raft.service import Caller, Service, StartQuery, StartRequest
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.wire.records import StreamPart
 
@@ -221,7 +221,7 @@ class ServiceHost:
         future.add_done_callback(lambda _: task.cancel())
         return future
 
-    def _admit(self, size: int) -> RequestHandler:
+    def _admit(self, size: int) -> StartRequest:
         """Return the handler for a request of `size` bytes, or raise the reason to refuse it."""
         config = self._config
         requests = self._requests
