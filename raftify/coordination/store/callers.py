@@ -39,7 +39,8 @@ class StoreCaller:
     """Sends commands and queries through `target`. Its errors are those of `Cluster`."""
 
     def __init__(self, target: Raft[CoordinationMachine] | RaftServiceClient) -> None:
-        self._target, self._session = target, target.session()
+        self._target = target
+        self._session = target.session()
         self._timeout: float | None = None
 
     def with_timeout(self, timeout: float) -> Self:
@@ -90,10 +91,12 @@ class MemberCaller(StoreCaller):
 
     def __init__(self, raft: Raft[CoordinationMachine]) -> None:
         super().__init__(raft)
-        self.raft, self._machine = raft, raft.state_machine()
+        self.raft = raft
+        self._machine = raft.state_machine()
         self._is_stale = False
         # Other processes can send queries, too, and must not run the functions of this one.
-        self._secret, self._numbers = secrets.token_bytes(16), itertools.count()
+        self._secret = secrets.token_bytes(16)
+        self._numbers = itertools.count()
         self._changed = asyncio.Event()
 
     def stale(self) -> Self:
@@ -105,7 +108,8 @@ class MemberCaller(StoreCaller):
     async def read(
         self, query: Callable[Concatenate[Coordination, P], R], /, *args: P.args, **kw: P.kwargs
     ) -> R:
-        results, errors = list[R](), list[Exception]()
+        results = list[R]()
+        errors = list[Exception]()
 
         def run(state: Coordination) -> None:
             try:

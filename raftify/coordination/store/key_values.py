@@ -187,7 +187,8 @@ class KeyValueStore:
 
     def _check_space(self, growth: int, deletes: Sequence[slice] = ()) -> None:
         """Raise QuotaExceeded unless `growth` bytes fit, after these spans are deleted."""
-        missing, start = growth - max(self.limits.data_bytes - self.data_bytes, 0), 0
+        missing = growth - max(self.limits.data_bytes - self.data_bytes, 0)
+        start = 0
         if missing <= 0:
             return
         for span in sorted(deletes, key=operator.attrgetter("start")):
@@ -252,7 +253,8 @@ class KeyValueStore:
         return txn_result(OpResult(self.revision, succeeded=succeeded), operations)
 
     def _select_range(self, request: Range, plan: _TxnPlan) -> Steps[OpResult]:
-        span, later = self._visit_range(request, plan), self._later_events(request)
+        span = self._visit_range(request, plan)
+        later = self._later_events(request)
         count = total = span.stop - span.start
         if request.count_only:
             count = 0
@@ -326,7 +328,8 @@ class KeyValueStore:
         return lambda _: self._range(request, ResultSize(math.inf))  # it follows the first write
 
     def _holds(self, compare: Compare, plan: _TxnPlan) -> bool:
-        span, test = self._span(compare.key, compare.end), _OPERATORS[compare.operator]
+        span = self._span(compare.key, compare.end)
+        test = _OPERATORS[compare.operator]
         plan.visit(span.stop - span.start)
         if span.start == span.stop:
             return compare.target != "value" and test(0, compare.operand)
@@ -351,7 +354,8 @@ class KeyValueStore:
                 return OpResult(self.revision)
             size.add(len(kv.key) + len(kv.value))
             return OpResult(self.revision, (kv,), 1)
-        span, later = self._span(request.key, request.end), self._later_events(request)
+        span = self._span(request.key, request.end)
+        later = self._later_events(request)
         current = OpResult(self.revision, total=span.stop - span.start)
         return finish(range_result(request, current, self._in_span(span), later, size))
 
@@ -407,7 +411,8 @@ class KeyValueStore:
         self._index(kv, None)
 
     def set_history(self, events: list[KeyEvent]) -> None:
-        self.history, self.history_bytes = events, sum(map(_size_of, events))
+        self.history = events
+        self.history_bytes = sum(map(_size_of, events))
 
     def _index(self, new: StoredKey, old: StoredKey | None) -> None:
         """Update the data that follows from the keys."""
@@ -435,7 +440,8 @@ class KeyValueStore:
         count = self._position(start)
         self.history_bytes -= sum(map(_size_of, self.history[:count]))
         del self.history[:count]
-        self.history_start, self.compacted = start, max(self.compacted, start)
+        self.history_start = start
+        self.compacted = max(self.compacted, start)
 
     def _check_revision(self, revision: int) -> None:
         if revision > self.revision:
@@ -461,7 +467,10 @@ class KeyValueStore:
         """
         if start < (self.compacted if is_new else self.history_start):
             raise RevisionCompacted(self.compacted)
-        history, found, size, last = self.history, list[KeyEvent](), 0, 0
+        history = self.history
+        found = list[KeyEvent]()
+        size = 0
+        last = 0
         position = first = self._position(start)
         while position < len(history):
             current, previous = event = history[position]
@@ -474,7 +483,8 @@ class KeyValueStore:
                 size += (
                     len(current.key) + len(current.value) + (len(previous.value) if previous else 0)
                 )
-            position, last = position + 1, current.mod_revision
+            position = position + 1
+            last = current.mod_revision
         return EventPage(found, self.revision, size, has_more=False)
 
     # -- leases -----------------------------------------------------------------------------
@@ -517,7 +527,8 @@ class KeyValueStore:
 
     def revoke(self, lease_id: int) -> int:
         """Delete a lease and its keys. Return the revision."""
-        keys, revision = sorted(self._lease(lease_id).keys), self._next_revision()
+        keys = sorted(self._lease(lease_id).keys)
+        revision = self._next_revision()
         if len(keys) <= _FEW_KEYS:
             for key in keys:
                 self._delete(DeleteRange(key), revision)
@@ -531,7 +542,8 @@ class KeyValueStore:
 
     def _delete_scattered(self, keys: list[bytes], revision: int) -> None:
         """Delete sorted keys. A single deletion moves all later keys, and this moves them once."""
-        remaining, start = list[bytes](), 0
+        remaining = list[bytes]()
+        start = 0
         for key in keys:
             position = bisect_left(self.sorted_keys, key, start)
             remaining += self.sorted_keys[start:position]
@@ -545,7 +557,8 @@ class KeyValueStore:
 
         The leader calls it while leases exist. All keys of one lease end in one revision.
         """
-        now, steps = self.clock.elapsed, 0
+        now = self.clock.elapsed
+        steps = 0
         self._next_revision()  # a new leader calls this first, also after a recovery
         while self.deadlines and self.deadlines[0][0] <= now:
             if (steps := steps + 1) > EXPIRY_STEPS:
@@ -594,7 +607,8 @@ def _written(put: Put, old: StoredKey | None, revision: int) -> StoredKey:
     key, value, lease, _, ignore_value, ignore_lease = put
     if old is None:
         return StoredKey(key, value, revision, revision, 1, lease)
-    value, lease = old.value if ignore_value else value, old.lease if ignore_lease else lease
+    value = old.value if ignore_value else value
+    lease = old.lease if ignore_lease else lease
     return StoredKey(old.key, value, old.create_revision, revision, old.version + 1, lease)
 
 

@@ -53,7 +53,8 @@ class CoordinationMachine(StreamingStateMachine):
     # The node reads these two on another thread. Properties cost nothing for each command.
     @property
     def problems(self) -> list[Problem]:  # type: ignore[override]
-        usage, found = self.state.usage(), list[Problem]()
+        usage = self.state.usage()
+        found = list[Problem]()
         if usage.is_high:
             text = f"{usage}. At the quota, writes that enlarge it fail: {REMEDY}"
             found.append(Problem(ProblemKind.DATA_QUOTA, text, is_warning=True))
@@ -64,7 +65,8 @@ class CoordinationMachine(StreamingStateMachine):
 
     @property
     def reported_counts(self) -> Mapping[str, int]:  # type: ignore[override]
-        state, usage = self.state, self.state.usage()
+        state = self.state
+        usage = self.state.usage()
         return {
             "coordination_data_bytes": usage.data_bytes,
             "coordination_quota_bytes": usage.limits.data_bytes,
@@ -154,9 +156,11 @@ class CoordinationMachine(StreamingStateMachine):
 def _queue_counts(state: Coordination) -> Counter[str]:
     """Return `coordination_queue_items/STATE/NAME`. The name "(other)" has the further queues."""
     queues, _ = state.queue_page(b"queues/", _REPORTED_QUEUES)
-    total, counts = QueueLengths.of(b"", state.queue_keys.__getitem__), Counter[str]()
+    total = QueueLengths.of(b"", state.queue_keys.__getitem__)
+    counts = Counter[str]()
     for part in QueueLengths._fields[1:]:
-        prefix, rest = f"coordination_queue_items/{part}/", getattr(total, part)
+        prefix = f"coordination_queue_items/{part}/"
+        rest = getattr(total, part)
         for queue in queues:
             name = printable(queue.name[:_NAME_BYTES].decode(errors="replace"))
             counts[prefix + name] += getattr(queue, part)

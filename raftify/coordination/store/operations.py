@@ -221,7 +221,8 @@ def validate(txn: Txn) -> tuple[set[bytes], list[DeleteRange]]:
 
 
 def _validate_branch(branch: tuple[TxnOp, ...]) -> tuple[set[bytes], list[DeleteRange]]:
-    puts, deletes = set[bytes](), list[DeleteRange]()
+    puts = set[bytes]()
+    deletes = list[DeleteRange]()
     for op in branch:
         if op.count(None) != len(op) - 1:
             raise InvalidRequest("key not found")

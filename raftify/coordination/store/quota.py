@@ -66,7 +66,9 @@ class ResultSize:
     """
 
     def __init__(self, limit: float, max_visits: float = math.inf) -> None:
-        self._limit, self._size, self._remaining_visits = limit, 0, max_visits
+        self._limit = limit
+        self._size = 0
+        self._remaining_visits = max_visits
 
     def visit(self, count: int) -> None:
         """Count items before they are examined. Raises ResultTooLarge."""

@@ -73,8 +73,11 @@ def write_snapshot(state: Coordination, file: BinaryWriter) -> Callable[[], None
         state.digest(),
     )
     leases = [(each.id, each.ttl, each.deadline, each.request) for each in state.leases.values()]
-    gateways, deadlines = [*state.gateways.items()], state.deadlines.copy()
-    keys, values, history = state.sorted_keys.copy(), state.values.copy(), state.history.copy()
+    gateways = [*state.gateways.items()]
+    deadlines = state.deadlines.copy()
+    keys = state.sorted_keys.copy()
+    values = state.values.copy()
+    history = state.history.copy()
 
     def write() -> None:
         file.write(b"%s%d\n" % (_MAGIC, VERSION))
@@ -154,10 +157,14 @@ def _read_state(file: BinaryIO) -> Coordination:
 
     if len(headers := [*read(_Header)]) != 1:
         raise MalformedMessage("it needs one header")
-    header, state = headers[0], Coordination()
-    state.revision, state.recoveries = header.revision, header.recoveries
-    state.history_start, state.compacted = header.history_start, header.compacted
-    state.limits, state.gateways = header.limits, dict(read(tuple[int, str]))
+    header = headers[0]
+    state = Coordination()
+    state.revision = header.revision
+    state.recoveries = header.recoveries
+    state.history_start = header.history_start
+    state.compacted = header.compacted
+    state.limits = header.limits
+    state.gateways = dict(read(tuple[int, str]))
     for lease in read(_Lease):
         state.add_lease(lease.id, lease.ttl, lease.deadline, lease.request)
     state.deadlines = [*read(tuple[float, int])]
@@ -174,7 +181,8 @@ def _read_state(file: BinaryIO) -> Coordination:
 
 def _events(state: Coordination, undos: Iterable[_Undo]) -> list[KeyEvent]:
     """Return the history. All versions of a key share its bytes, as they did in the writer."""
-    events, earlier = list[KeyEvent](), dict[bytes, StoredKey | None]()
+    events = list[KeyEvent]()
+    earlier = dict[bytes, StoredKey | None]()
     for undo in undos:
         current = earlier.get(undo.key, state.values.get(undo.key))
         current = current or StoredKey(undo.key, mod_revision=undo.revision)

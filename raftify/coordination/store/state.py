@@ -245,7 +245,8 @@ class Coordination(KeyValueStore):
         return self.locks.get(f"{name}/".encode(), [])
 
     def _position_of(self, name: str, own: StoredKey, count: int) -> LockPosition:
-        order, count = self._order_of(name), max(count, 1)
+        order = self._order_of(name)
+        count = max(count, 1)
         index = bisect_left(order, (own.create_revision, own.key))
         nearest = [key for _, key in order[index - count : index]] if index >= count else []
         blockers = (min(nearest), max(nearest) + b"\0") if nearest else None
@@ -258,13 +259,15 @@ class Coordination(KeyValueStore):
 
     def lock_page(self, lock: bytes, position: int) -> list[Contender]:
         """Return some contenders of all locks, after the one at `position` in `lock`."""
-        page, size = list[Contender](), 0
+        page = list[Contender]()
+        size = 0
         for name in heapq.nsmallest(_PAGE_KEYS + 1, filter(lock.__le__, self.locks)):
             first = max(position, 0) if name == lock else 0
             order = self.locks[name][first : first + _PAGE_KEYS]
             for number, (token, key) in enumerate(order, first + 1):
                 kv = self.values[key]
-                owner, ttl = kv.value[:_OWNER_BYTES], self.leases[kv.lease].ttl
+                owner = kv.value[:_OWNER_BYTES]
+                ttl = self.leases[kv.lease].ttl
                 page.append(Contender(name, number, owner, token, ttl))
                 if (size := size + len(name)) > _PAGE_BYTES or len(page) == _PAGE_KEYS:
                     return page
@@ -289,7 +292,8 @@ class Coordination(KeyValueStore):
         return self.revision
 
     def _set_item(self, old: StoredKey, value: bytes, ttl: float | Literal["keep"]) -> None:
-        growth, lease_id = 0, old.lease
+        growth = 0
+        lease_id = old.lease
         if ttl != "keep":
             _check_seconds(ttl, _MICROSECOND if ttl else 0)
             ends_lease = old.lease in _LEASE_IDS and len(self.leases[old.lease].keys) == 1
@@ -304,7 +308,9 @@ class Coordination(KeyValueStore):
         """Return the beginning of a range. Unlike with `range`, the work and size are limited."""
         validate_key(key)
         self._check_revision(revision)
-        revision, kvs, size = revision or self.revision, list[StoredKey](), 0
+        revision = revision or self.revision
+        kvs = list[StoredKey]()
+        size = 0
         span = self._span(key, end)
         stop = span.start + _PAGE_KEYS
         next_key = self.sorted_keys[stop] if stop < span.stop else b""
@@ -323,7 +329,8 @@ class Coordination(KeyValueStore):
 
         It examines no item. It also works during a command on another thread, but less exactly.
         """
-        queues, size = list[QueueLengths](), 0
+        queues = list[QueueLengths]()
+        size = 0
         for _ in range(min(limit or _PAGE_KEYS, _PAGE_KEYS)):
             start = bisect_left(self.sorted_keys, key)
             first = b"".join(self.sorted_keys[start : start + 1])
@@ -372,7 +379,8 @@ class Coordination(KeyValueStore):
             self._check_space(LEASE_BYTES + stored_size(ready._replace(lease=1)))
         self.expire()
         while ready := self._first(queue + b"ready/"):
-            item_id, revision = ready.key.removeprefix(queue + b"ready/"), self._next_revision()
+            item_id = ready.key.removeprefix(queue + b"ready/")
+            revision = self._next_revision()
             self._delete(DeleteRange(ready.key), revision)
             if item := self.values.get(queue + b"items/" + item_id):
                 failed, stopped, _ = _Attempts.of(ready)
@@ -386,7 +394,8 @@ class Coordination(KeyValueStore):
         queue, item_id = _TAKEN.findall(taken.key)[0]
         if not (item := self.values.get(queue + b"items/" + item_id)):
             return
-        (failed, stopped, is_last), revision = _Attempts.of(taken), self._next_revision()
+        (failed, stopped, is_last) = _Attempts.of(taken)
+        revision = self._next_revision()
         if outcome == "stopped" and stopped >= _FREE_STOPS:
             outcome = "failed"
         if outcome == "done" or (outcome == "failed" and is_last):
@@ -413,7 +422,8 @@ class Coordination(KeyValueStore):
         return True
 
     def seconds_until_expiry(self) -> float | None:
-        seconds, timer = super().seconds_until_expiry(), self._first(_TIMERS)
+        seconds = super().seconds_until_expiry()
+        timer = self._first(_TIMERS)
         if timer is None:
             return seconds
         return min(

@@ -84,7 +84,9 @@ def range_result(
         kvs: these keys in their order.
         later: the events of all keys after the requested revision.
     """
-    revision, total, old = current.revision, current.total, dict[bytes, StoredKey | None]()
+    revision = current.revision
+    total = current.total
+    old = dict[bytes, StoredKey | None]()
     for events in batches(reversed(later)) if later else ():
         for new, previous in events:
             if in_range(new.key, request.key, request.end):
@@ -100,7 +102,8 @@ def range_result(
     if request.sort_by != "key" or request.descending:
         kvs = yield from _sort(kvs, attrgetter(request.sort_by), count, reverse=request.descending)
     min_mod, max_mod, min_create, max_create = bounds = request[-4:]
-    has_bounds, found = any(bounds), list[StoredKey]()
+    has_bounds = any(bounds)
+    found = list[StoredKey]()
     for number, kv in enumerate(kvs, 1):
         if not number % count:
             yield

@@ -97,7 +97,8 @@ class WatchHub:
 
     @contextmanager
     def watch(self, key: bytes, end: bytes, start: int) -> Iterator[LocalWatch]:
-        watch, machine = LocalWatch(self, key, end, start), self._node.raft.state_machine()
+        watch = LocalWatch(self, key, end, start)
+        machine = self._node.raft.state_machine()
         machine.watch_count += 1
         try:
             yield watch
@@ -161,7 +162,8 @@ class WatchHub:
 
     async def _dispatch(self, page: EventPage) -> None:
         """Pass a page on. A watch that is added meanwhile has read these events itself."""
-        self._page_revision, deliveries = page.revision, 0
+        self._page_revision = page.revision
+        deliveries = 0
         keys = [event.current.key for event in page.events]
         positions = sorted(range(len(keys)), key=keys.__getitem__)
         for key_range, span in matches(self._tree, sorted(keys)):
@@ -217,7 +219,8 @@ class WatchHub:
     def _remove(self, watch: LocalWatch) -> None:
         if not watch.is_current:
             return
-        watch.is_current, watch.start = False, max(watch.start, self.revision + 1)
+        watch.is_current = False
+        watch.start = max(watch.start, self.revision + 1)
         watch.changed.set()
         del self._current[watch.keys][watch]
         if not self._current[watch.keys]:
@@ -291,7 +294,8 @@ class LocalWatch:
             page, _ = await self._hub.read(*self.keys, self.start, is_new=self._is_new)
         if page.events:
             self.deliver(_Page(page.events, page.size))
-        self._is_new, self.start = False, max(self.start, page.revision + 1)
+        self._is_new = False
+        self.start = max(self.start, page.revision + 1)
         if not page.has_more:
             self._hub.add(self, page.revision)
 
