@@ -1,4 +1,19 @@
-"""Call the methods of `Coordination` in a cluster, as a client or as a member."""
+"""Calls the methods of `Coordination` in a cluster, as a client or as a member.
+
+The store is inside a state machine, so other code must not call its methods directly. A caller
+takes the unbound method and its arguments, and type checkers verify both::
+
+    await caller.call(Coordination.enqueue, "mails", data, "", 0.0)   # a command
+    await caller.read(Coordination.range, Range(b"a"))                # a query
+
+`StoreCaller` encodes them with `protocol.py`. It proposes commands through a `Session`, so a retry
+after a change of the leader does not run a command twice.
+
+`MemberCaller` is for the process of a member, where the etcd API and the watches read much data.
+Its `read` encodes nothing. It registers a function in the state machine under a secret key, and
+sends this key as the query. The node then runs the function like any query: between two commands,
+and after it has applied the read index, unless the view is `stale`.
+"""
 
 from __future__ import annotations
 
@@ -36,7 +51,10 @@ _QUERIES: Final = {method.name: method for method in QUERIES.values()}
 
 
 class StoreCaller:
-    """Sends commands and queries through `target`. Its errors are those of `Cluster`."""
+    """Sends commands and queries through `target`, a node or a client.
+
+    A call raises the errors that `Cluster` lists, and those of the store's method.
+    """
 
     def __init__(self, target: Raft[CoordinationMachine] | RaftServiceClient) -> None:
         self._target = target
@@ -52,7 +70,10 @@ class StoreCaller:
     async def call(
         self, command: Callable[Concatenate[Coordination, P], R], /, *args: P.args, **kw: P.kwargs
     ) -> R:
-        """Run a command exactly once, and return its result. After a cancellation, it may run."""
+        """Run a command exactly once, and return its result.
+
+        After a cancellation or OutcomeUnknown, the command runs once or never.
+        """
         method = _COMMANDS[command.__name__]
         request = method.encode_request(args, kw)
         try:
@@ -60,6 +81,7 @@ class StoreCaller:
         except RejectEntry as error:
             raise UnsupportedCommand(str(error)) from None
         except LocalApplyPending as error:
+            # The command has run on the leader. Give the caller its result in decoded form.
             error.result = method.decode_result(error.result, OutcomeUnknown)
             raise
         result: R = method.decode_result(response, OutcomeUnknown)
@@ -75,7 +97,7 @@ class StoreCaller:
         return result
 
     async def set_limit(self, name: str, size: int) -> Usage:
-        """Change a field of `Limits`. Raises PermissionDenied except for an administrator."""
+        """Change a field of `Limits`. Raises PermissionDenied unless this is an administrator."""
         request = _SET_LIMIT.encode_request((name, size), {})
         response = await self._target.request(request, timeout=self._timeout)
         usage: Usage = _SET_LIMIT.decode_result(response, CommandFailed)
@@ -83,10 +105,10 @@ class StoreCaller:
 
 
 class MemberCaller(StoreCaller):
-    """The only caller in the process of the member `raft`.
+    """The caller in the process of the member `raft`.
 
-    Its `read` accepts any function of the store, and does not copy the result. So the function
-    must not return an object that commands modify.
+    A member must have only one, apart from its views, because the state machine has one `on_change`
+    callback.
     """
 
     def __init__(self, raft: Raft[CoordinationMachine]) -> None:
@@ -94,13 +116,15 @@ class MemberCaller(StoreCaller):
         self.raft = raft
         self._machine = raft.state_machine()
         self._is_stale = False
-        # Other processes can send queries, too, and must not run the functions of this one.
+        #: Begins the keys in `local_reads`. Clients can send any query, and must not be able to run
+        #: the functions of this process.
         self._secret = secrets.token_bytes(16)
         self._numbers = itertools.count()
+        #: Wakes the tasks in `wait_for_change`. It never stays set.
         self._changed = asyncio.Event()
 
     def stale(self) -> Self:
-        """Return a view of this object that reads without the leader."""
+        """Return a view that reads this member's state, which may be old. It needs no leader."""
         view = copy.copy(self)
         view._is_stale = True
         return view
@@ -108,6 +132,10 @@ class MemberCaller(StoreCaller):
     async def read(
         self, query: Callable[Concatenate[Coordination, P], R], /, *args: P.args, **kw: P.kwargs
     ) -> R:
+        """Run any function of the store between two commands, and return its result.
+
+        The result is not copied. So `query` must not return an object that commands modify.
+        """
         results = list[R]()
         errors = list[Exception]()
 
@@ -130,7 +158,11 @@ class MemberCaller(StoreCaller):
         return results[0]
 
     async def _wait_for_data(self) -> None:
-        """A member that starts or joins must not report an empty store. Each leader writes."""
+        """Wait for the first command or snapshot on this member, or raise NoLeader.
+
+        A member that starts or joins has an empty store, and a stale read must not report that. The
+        wait also ends in an unused cluster, because each new leader proposes `expire`.
+        """
         try:
             async with asyncio.timeout(self._timeout or self.raft.monitor.config.proposal_timeout):
                 await self.wait_for_change(after=0)
@@ -141,7 +173,9 @@ class MemberCaller(StoreCaller):
         """Wait until this member has applied a command after the log index `after`."""
         wake = partial(asyncio.get_running_loop().call_soon_threadsafe, self._wake)
         while True:
-            self._machine.on_change = wake  # before the check, because another thread applies
+            # Set the callback before the check. Otherwise the state machine's thread could apply a
+            # command between the two lines, and this task would miss it.
+            self._machine.on_change = wake
             if self._machine.last_index > after:
                 return
             await self._changed.wait()

@@ -1,4 +1,34 @@
-"""KeyValueStore: keys with revisions, transactions, leases and a history, as in etcd."""
+"""KeyValueStore: keys with revisions, transactions, leases and a history, as in etcd.
+
+Clients read old revisions and watch changes, but all data must fit into memory. So the store keeps
+only the current value of each key, and a *history*: the list of recent events, each with the
+previous value of its key. A watch reads the history forwards. A read of an old revision starts from
+the current values, and undoes the later events.
+
+Example: a new store has revision 1. A put of a=1 creates revision 2. A transaction that puts a=2
+and b=1 creates revision 3, with two events. A read of revision 2 undoes both, and finds only a=1.
+After `compact(3)`, that read raises RevisionCompacted. The store also compacts the history
+automatically when it exceeds `Limits.history_bytes`.
+
+A lease has a deadline on the replicated clock, and `renew` moves it. A lease does not end by
+itself. The leader proposes `expire`, which deletes the due leases and their keys.
+
+The store cannot undo a write. So each request first checks its arguments, the quota and the size of
+its result. A transaction runs in two phases: `_plan` evaluates the comparisons and checks all
+operations, and the function that it returns then writes.
+
+A large read must not delay the commands. So a `select_*` method only copies references to immutable
+keys and events. It returns `Steps`, which build the result while the store changes.
+
+Invariants:
+
+- A command depends only on the state, its arguments and `clock`. So all members get equal results.
+- A request that raises StoreError or QuotaExceeded has no effect.
+- All events of one put, deletion, transaction or ended lease have one revision.
+- The lease of each key exists, and lists this key.
+- `history` has all events from `history_start` on, and `history_start <= compacted <= revision`.
+- The quota never refuses a write that does not enlarge the data.
+"""
 
 from __future__ import annotations
 
@@ -62,26 +92,33 @@ from raftify.errors import QuotaExceeded
 from raftify.raft.peers import Address
 
 # These limits are not settings, because they must be equal on all members.
-#: An event counts for the history with its key, its previous value and this size.
+#: The bytes that an event adds to `history_bytes`, beside its key and its previous value. Its new
+#: value is counted elsewhere: in the data, or as the previous value of a later event.
 _EVENT_BYTES: Final = 2048
-#: `events` ends a page after the revision that exceeds one of these limits.
+#: `events` ends a page with the revision in which it has examined this number of events, or has
+#: found more than this number of bytes.
 _PAGE_EVENTS: Final = 2000
 _PAGE_BYTES: Final = 1 << 20
-#: A transaction can examine each key and each event twice, plus this number. No other request runs
-#: meanwhile, so leases could neither be renewed nor expire.
+#: A transaction can examine each key and each event twice, plus this number. The work has a limit
+#: because no other request runs meanwhile, so leases can neither be renewed nor expire.
 _EXTRA_VISITS: Final = 250_000
-#: Each client can publish addresses. Beyond this number, the oldest one is removed.
+#: The maximum size of `gateways`. Any client can propose `set_gateway`, and the quota does not
+#: count these addresses.
 _MAX_GATEWAYS: Final = 1024
-#: A lease with more keys removes them from `sorted_keys` in one pass.
+#: If a lease has more keys, `revoke` removes them from `sorted_keys` in one pass. With more leases
+#: than this, rebuilding `deadlines` is too slow for the event loop.
 _FEW_KEYS: Final = 100
-#: The size of a lease's id in a response.
+#: The bytes with which the id of a lease counts in a response.
 _ID_BYTES: Final = 16
-#: A key counts at most twice, and with less than 1 KiB more.
+#: An upper bound of the bytes that one put adds to the data. `stored_size` counts the name of a key
+#: at most twice, and adds less than 1 KiB.
 _MAX_PUT_BYTES: Final = 2 * MAX_REQUEST_BYTES + 1024
 #: One `expire` handles about this number of leases and keys, because other commands wait for it.
 EXPIRY_STEPS: Final = 200
+#: The longest TTL in seconds, as in etcd.
 MAX_TTL: Final = 9e9
-#: A recovered cluster skips these revisions, because the lost members may have used them.
+#: The revision increases by this number after each recovery. The lost members may have given higher
+#: revisions to clients, and a fencing token must not be used twice.
 _RECOVERY_STEP: Final = 10**9
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
@@ -94,7 +131,11 @@ _revision_of: Final = operator.attrgetter("current.mod_revision")
 
 
 class EntryClock(NamedTuple):
-    """The `entry_*` attributes of the state machine. They are equal on all members."""
+    """The index and the time of the current log entry. They are equal on all members.
+
+    The fields are the `entry_*` attributes of `AbstractStateMachine`. Deadlines use `elapsed`, the
+    seconds that leaders have measured, because the wall clock `time` can jump.
+    """
 
     log_index: int = 0
     time: float = 0.0
@@ -104,16 +145,21 @@ class EntryClock(NamedTuple):
 
 @dataclass
 class _TxnPlan:
-    """The keys that the operations so far will write, and an upper bound of their results."""
+    """The totals of the operations of a transaction that were checked so far."""
 
+    #: The number of keys and events that the transaction can still examine.
     remaining_visits: float
+    #: An upper bound of the size of the results.
     result: ResultSize
+    #: The keys as the puts will write them, without the new revision.
     puts: list[StoredKey] = field(default_factory=list)
+    #: The positions in `sorted_keys` that the deletions will remove. They can overlap.
     deletes: list[slice] = field(default_factory=list)
     #: The bytes that the puts add to the data.
     growth: int = 0
 
     def visit(self, count: int) -> None:
+        """Count keys or events before they are examined. Raise InvalidRequest beyond the limit."""
         self.result.visit(count)
         self.remaining_visits -= count
         if self.remaining_visits < 0:
@@ -124,23 +170,28 @@ class _TxnPlan:
 
 @dataclass
 class KeyValueStore:
-    """The replicated state of the coordination service. A request that raises has no effect.
+    """The keys, leases and history of the coordination service.
 
-    A request that enlarges the data beyond `limits` raises QuotaExceeded. A request whose result
-    is too large raises ResultTooLarge.
-
-    A `select_*` method is for reads in the process of a member. It only takes references, and
-    returns steps that can run on another thread while the store changes.
+    A request that enlarges the data beyond `limits` raises QuotaExceeded. A request whose result is
+    too large raises ResultTooLarge.
 
     Attributes:
-        sorted_keys: those of `values`.
+        revision: the revision of the last write.
+        values: the current keys by their name.
+        sorted_keys: the names in `values`, sorted. A *span* is a slice of this list.
         data_bytes: the size with which the keys and leases count for the quota.
-        history: all events from the revision `history_start` on.
-        compacted: the oldest revision for reads and new watches. It can be above `history_start`.
-        deadlines: a heap with an entry for each lease, which is not later than its deadline.
+        history: all events from the revision `history_start` on, oldest first.
+        history_bytes: the size with which these events count for `Limits.history_bytes`.
+        compacted: the oldest revision for reads and new watches. It can be above `history_start`,
+            because running watches can still read the events between the two.
+        deadlines: a heap of times and lease ids. Each lease has an entry that is not later than its
+            deadline. A renewal does not update the entry; `expire` does so when it is due. Entries
+            of revoked leases can remain.
+        recoveries: the number of recoveries for which `revision` was already increased.
         gateways: the addresses of the JSON gateways, by node id.
-        checksum: the sum of the checksums of all keys and leases.
-        clock: that of the running request.
+        checksum: the sum of the checksums of all keys and leases. Each write updates it, so that
+            `digest` need not read the data.
+        clock: the clock of the running request. It is not part of a snapshot.
     """
 
     revision: int = 1
@@ -160,7 +211,7 @@ class KeyValueStore:
     clock: EntryClock = field(default=EntryClock(), compare=False)
 
     def digest(self) -> bytes:
-        """Return a checksum of the state. Its duration does not depend on the keys and leases."""
+        """Return a checksum of the state, in a time that is independent of the size of the data."""
         history = self.history_start, self.compacted, len(self.history), self.history_bytes
         leases = len(self.deadlines), self.deadlines[:1]
         settings = self.limits, self.gateways
@@ -168,7 +219,7 @@ class KeyValueStore:
         return blake2b(msgpack.encode(parts), digest_size=16).digest()
 
     def set_gateway(self, node_id: int, address: str) -> None:
-        """Record the `host:port` of a member's gateway, or "" if it has none."""
+        """Store the `host:port` of a member's gateway, or "" if the member has no gateway."""
         self.gateways[node_id] = address and str(Address.parse(address))
         if len(self.gateways) > _MAX_GATEWAYS:
             del self.gateways[next(iter(self.gateways))]
@@ -179,18 +230,22 @@ class KeyValueStore:
         return Usage(self.data_bytes, self.history_bytes, self.limits)
 
     def set_limit(self, name: Literal["data_bytes", "history_bytes"], size: int) -> Usage:
-        """Change a field of `limits`. Data beyond it stays; the next write compacts the history."""
+        """Change a field of `limits` to `size` bytes.
+
+        A lower quota deletes no data. A lower limit for the history takes effect at the next write.
+        """
         if size <= 0:
             raise InvalidRequest("a limit must be positive")
         self.limits = self.limits._replace(**{name: size})
         return self.usage()
 
     def _check_space(self, growth: int, deletes: Sequence[slice] = ()) -> None:
-        """Raise QuotaExceeded unless `growth` bytes fit, after these spans are deleted."""
+        """Raise QuotaExceeded unless `growth` bytes fit after the spans `deletes` are deleted."""
         missing = growth - max(self.limits.data_bytes - self.data_bytes, 0)
         start = 0
         if missing <= 0:
             return
+        # The spans can overlap. `start` skips the keys that were already counted.
         for span in sorted(deletes, key=operator.attrgetter("start")):
             for kv in self._in_span(slice(max(start, span.start), span.stop)):
                 if (missing := missing - stored_size(kv)) <= 0:
@@ -199,24 +254,27 @@ class KeyValueStore:
         raise QuotaExceeded(f"{self.usage()}, so the write does not fit: {REMEDY}")
 
     def _growth(self, put: Put) -> int:
+        """Return the bytes that `put` adds to the data. A smaller value gives a negative number."""
         old = self.values.get(put.key)
         return stored_size(_written(put, old, 0)) - stored_size(old)
 
     # -- keys -------------------------------------------------------------------------------
 
     def range(self, request: Range) -> OpResult:
+        """Read a range at once. The result can have at most `RESULT_BYTES`."""
         validate_key(request.key)
         self._check_revision(request.revision)
         return self._range(request, ResultSize(RESULT_BYTES))
 
     def select_range(self, request: Range, size: ResultSize) -> Steps[OpResult]:
+        """Return the steps of a read of a range. `size` limits its work and its result."""
         validate_key(request.key)
         return self._select_range(request, _TxnPlan(math.inf, size))
 
     def put(self, request: Put) -> OpResult:
         validate_put(request)
         self._check_put(request)
-        # Optimized: far from the quota, an upper bound of the growth is sufficient.
+        # Optimized: far below the quota, any put fits, so its exact growth is not computed.
         if self.data_bytes + _MAX_PUT_BYTES > self.limits.data_bytes:
             self._check_space(self._growth(request))
         return self._put(request, self._next_revision())
@@ -224,6 +282,7 @@ class KeyValueStore:
     def delete(self, request: DeleteRange) -> OpResult:
         validate_key(request.key)
         if request.prev_kv:
+            # This raises ResultTooLarge before the first key is deleted.
             ResultSize(RESULT_BYTES).collect(self._in_span(self._span(request.key, request.end)))
         return self._delete(request, self._next_revision())
 
@@ -239,6 +298,7 @@ class KeyValueStore:
         return self._plan(request, self._new_plan(ResultSize(RESULT_BYTES)))(self.revision)
 
     def select_txn(self, request: Txn, size: ResultSize) -> Steps[OpResult]:
+        """Evaluate the comparisons of a read-only transaction. Return the steps of its reads."""
         _validate_read(request)
         return self._select_txn(request, self._new_plan(size))
 
@@ -253,13 +313,15 @@ class KeyValueStore:
         return txn_result(OpResult(self.revision, succeeded=succeeded), operations)
 
     def _select_range(self, request: Range, plan: _TxnPlan) -> Steps[OpResult]:
+        """Copy references to the keys and events that `request` needs, and return its steps."""
         span = self._visit_range(request, plan)
         later = self._later_events(request)
         count = total = span.stop - span.start
         if request.count_only:
             count = 0
         elif request.limit > 0 and _is_plain(request):
-            # Each later event can hide a key, and one more key shows that the limit has cut some.
+            # The first keys of the range are sufficient. Each later event can have created one of
+            # them, which the result then omits. One more key is needed to set `has_more`.
             count = min(total, request.limit + len(later) + 1)
         kvs = [*map(self.values.__getitem__, self.sorted_keys[span.start : span.start + count])]
         return range_result(request, OpResult(self.revision, total=total), kvs, later, plan.result)
@@ -268,7 +330,13 @@ class KeyValueStore:
         return _TxnPlan(2 * (len(self.values) + len(self.history)) + _EXTRA_VISITS, size)
 
     def _plan(self, txn: Txn, plan: _TxnPlan) -> Callable[[int], OpResult]:
-        """Check everything in the current state. Return a function of the new revision."""
+        """Choose the branch of `txn`, and check its operations without changing the store.
+
+        The comparisons of inner transactions also see the state before the first write.
+
+        Returns:
+            A function that takes the new revision, executes the operations and cannot fail.
+        """
         succeeded = all(self._holds(compare, plan) for compare in txn.compare)
         steps = [self._plan_op(op, plan) for op in (txn.success if succeeded else txn.failure)]
 
@@ -279,6 +347,7 @@ class KeyValueStore:
         return run
 
     def _plan_op(self, op: TxnOp, plan: _TxnPlan) -> Callable[[int], OpResult]:
+        """Check one operation, and add it to `plan`. Return the function that executes it."""
         if op.range:
             return self._plan_range(op.range, plan)
         if put := op.put:
@@ -297,7 +366,7 @@ class KeyValueStore:
         return self._plan(op.txn or Txn(), plan)
 
     def _visit_range(self, request: Range, plan: _TxnPlan) -> slice:
-        """Check the revision and the work of a range. Return its span."""
+        """Check the revision of a range, and count its work in `plan`. Return its span."""
         self._check_revision(request.revision)
         span = self._span(request.key, request.end)
         if request.revision > 0:
@@ -306,32 +375,44 @@ class KeyValueStore:
             size = span.stop - span.start
             is_limited = request.limit > 0 and _is_plain(request)
             plan.visit(min(size, request.limit) if is_limited else size)
-            if request.sort_by == "value":  # the time of a comparison depends on the size
+            # Large values take longer to compare, so each 4 KiB of them count as one more key.
+            if request.sort_by == "value":
                 plan.visit(sum(len(kv.value) for kv in self._in_span(span)) >> 12)
         return span
 
     def _plan_range(self, request: Range, plan: _TxnPlan) -> Callable[[int], OpResult]:
+        """Check a read in a transaction. Return the function that gives its result.
+
+        A read of the current revision must see the earlier writes of its transaction. If these
+        writes touch its range, the read runs after them. It must not fail then, so an upper bound
+        of its size is checked now.
+        """
         span = self._visit_range(request, plan)
         puts = [kv for kv in plan.puts if in_range(kv.key, request.key, request.end)]
         changes = len(puts) + sum(
             max(min(span.stop, each.stop) - max(span.start, each.start), 0) for each in plan.deletes
         )
         if request.revision > 0 or not changes:
-            # Now, because `_next_revision` can compact the history.
+            # The writes cannot change this result. It is read now, because `_next_revision` can
+            # compact the history before the operations run.
             result = self._range(request, plan.result)
             return lambda _: result._replace(revision=self.revision)
         if not request.count_only:
-            # Each change can move one more of the current keys into the limit.
+            # The bound is the size of the new keys plus that of the current keys. Each change can
+            # move one more of the current keys into the limit.
             limit = request.limit + changes if request.limit > 0 else 0
             plan.result.collect(puts)
             self._range(request._replace(limit=limit), plan.result)
-        return lambda _: self._range(request, ResultSize(math.inf))  # it follows the first write
+        return lambda _: self._range(request, ResultSize(math.inf))
 
     def _holds(self, compare: Compare, plan: _TxnPlan) -> bool:
+        """Return True if each key in the range of `compare` meets the condition."""
         span = self._span(compare.key, compare.end)
         test = _OPERATORS[compare.operator]
         plan.visit(span.stop - span.start)
         if span.start == span.stop:
+            # As in etcd, all numbers of a missing key are 0, and each comparison of its value
+            # fails.
             return compare.target != "value" and test(0, compare.operand)
         found = map(operator.attrgetter(compare.target), self._in_span(span))
         return all(map(test, found, itertools.repeat(compare.operand)))
@@ -349,6 +430,7 @@ class KeyValueStore:
         return map(self.values.__getitem__, keys)
 
     def _range(self, request: Range, size: ResultSize) -> OpResult:
+        """Return the result of `request`, and count it in `size`. The request must be valid."""
         if request == Range(request.key):  # optimized: the current value of one key
             if (kv := self.values.get(request.key)) is None:
                 return OpResult(self.revision)
@@ -360,9 +442,11 @@ class KeyValueStore:
         return finish(range_result(request, current, self._in_span(span), later, size))
 
     def _later_events(self, request: Range) -> list[KeyEvent]:
+        """Return the events of all keys after the revision that `request` reads."""
         return self.history[self._position(request.revision + 1) :] if request.revision > 0 else []
 
     def _check_put(self, put: Put) -> None:
+        """Raise an error if `put` needs a key or a lease that does not exist."""
         if (put.ignore_value or put.ignore_lease) and put.key not in self.values:
             raise InvalidRequest("key not found")
         if put.lease:
@@ -387,25 +471,35 @@ class KeyValueStore:
     # -- history ----------------------------------------------------------------------------
 
     def _next_revision(self) -> int:
-        """Prepare a write, and return its revision. The store reaches it with the first event."""
+        """Prepare a write, and return its revision.
+
+        This skips revisions after a recovery, and compacts a history that exceeds its limit. The
+        store reaches the returned revision only in `_record`, so a write without events uses none.
+        """
         if (recoveries := self.clock.recoveries) > self.recoveries:
             self.revision += (recoveries - self.recoveries) * _RECOVERY_STEP
             self.recoveries = recoveries
-            self._drop_history(self.revision)  # watchers may have seen lost events
+            # Clients may have seen events that the recovery has lost. Their watches must not
+            # resume, so all earlier revisions count as compacted.
+            self._drop_history(self.revision)
+        # Drop the oldest quarter of the events at a time, but keep those of the current revision.
         while self.history_bytes > self.limits.history_bytes and self.history_start < self.revision:
             oldest = _revision_of(self.history[len(self.history) // 4])
             self._drop_history(min(oldest + 1, self.revision))
         return self.revision + 1
 
     def is_cleanup_near(self) -> bool:
-        """Return True if a small write can compact the history, or sort many deadlines."""
+        """Return True if even a small command can be slow now.
+
+        Such a command may have to compact the history, or to rebuild `deadlines` for many leases.
+        """
         leases = len(self.leases)
         return self.history_bytes + _MAX_PUT_BYTES > self.limits.history_bytes or (
             leases > _FEW_KEYS and len(self.deadlines) > 2 * (leases - 1)
         )
 
     def append_key(self, kv: StoredKey) -> None:
-        """Add a key of a snapshot. It must follow all other keys."""
+        """Add a key from a snapshot. It must sort after all others, and its lease must exist."""
         self.sorted_keys.append(kv.key)
         self.values[kv.key] = kv
         self._index(kv, None)
@@ -415,7 +509,10 @@ class KeyValueStore:
         self.history_bytes = sum(map(_size_of, events))
 
     def _index(self, new: StoredKey, old: StoredKey | None) -> None:
-        """Update the data that follows from the keys."""
+        """Update the keys of the leases, `data_bytes` and `checksum` when `new` replaces `old`.
+
+        `new.version` is 0 for a deletion. `Coordination` extends this method with its own indexes.
+        """
         if old and old.lease:
             self.leases[old.lease].detach(old.key)
         if new.lease:
@@ -428,15 +525,18 @@ class KeyValueStore:
             self.checksum += _checksum(new)
 
     def _record(self, new: StoredKey, old: StoredKey | None) -> None:
+        """Complete the write of one key: update the indexes and `revision`, and add the event."""
         self._index(new, old)
         self.revision = new.mod_revision
         self.history.append(event := KeyEvent(new, old))
         self.history_bytes += _size_of(event)
 
     def _position(self, revision: int) -> int:
+        """Return the position in `history` of the first event at or after `revision`."""
         return bisect_left(self.history, revision, key=_revision_of)
 
     def _drop_history(self, start: int) -> None:
+        """Delete the events before the revision `start`."""
         count = self._position(start)
         self.history_bytes -= sum(map(_size_of, self.history[:count]))
         del self.history[:count]
@@ -450,20 +550,28 @@ class KeyValueStore:
             raise RevisionCompacted(self.compacted)
 
     def compact(self, revision: int) -> int:
-        """Make the revisions before `revision` unavailable. Return the current one."""
+        """Make the revisions before `revision` unavailable. Return the store's current revision."""
         if revision <= self.compacted:
             raise RevisionCompacted(self.compacted)
         self._check_revision(revision)
-        # The other events stay until the next compaction: running watches may not have them yet.
+        # Delete only the events before the previous compaction. The newer events stay until the
+        # next compaction, because running watches may not have read them yet.
         self._drop_history(self.compacted)
         self.compacted = revision
         return self.revision
 
     def events(self, key: bytes, end: bytes, start: int, *, is_new: bool) -> EventPage:
-        """Return the next events in a range from the revision `start` on, for a watch.
+        """Return the next page of events in a range, from the revision `start` on.
+
+        A page has only complete revisions. It can be empty and still have `has_more`, because the
+        events of other keys also count for its limit.
+
+        Args:
+            is_new: this is the first read of a watch, which must not begin before `compacted`. A
+                running watch can read all events that are still in the history.
 
         Raises:
-            RevisionCompacted: some were deleted, or the watch `is_new` and they are compacted.
+            RevisionCompacted: the events from `start` on are no longer available to this watch.
         """
         if start < (self.compacted if is_new else self.history_start):
             raise RevisionCompacted(self.compacted)
@@ -501,24 +609,30 @@ class KeyValueStore:
         return self._grant(ttl, lease_id)
 
     def _grant(self, ttl: float, lease_id: int, request: bytes = b"") -> LeaseInfo:
+        """Create a lease without any check. `request` is explained at `StoredLease`."""
         lease_id = lease_id or self._unused_lease_id()
         lease = self.add_lease(lease_id, ttl, self.clock.elapsed + ttl, request)
         heapq.heappush(self.deadlines, (lease.deadline, lease_id))
         return LeaseInfo(self.revision, lease_id, ttl, ttl)
 
     def _unused_lease_id(self) -> int:
-        """Return an id of 62 bits, which is below the ids of the primitives' leases."""
+        """Return a free id that looks random, but is equal on all members.
+
+        It has 62 bits, so it is below the ids that `Coordination` gives to its own leases.
+        """
         seeds = (msgpack.encode((self.clock, attempt)) for attempt in itertools.count())
         ids = (int.from_bytes(blake2b(seed, digest_size=8).digest()) >> 2 for seed in seeds)
         return next(lease_id for lease_id in ids if lease_id and lease_id not in self.leases)
 
     def add_lease(self, lease_id: int, ttl: float, deadline: float, request: bytes) -> StoredLease:
+        """Add a new lease, or one from a snapshot. The caller updates `deadlines`."""
         self.leases.add(lease := StoredLease(lease_id, ttl, deadline, request))
         self.data_bytes += LEASE_BYTES
         self.checksum += _lease_checksum(lease)
         return lease
 
     def renew(self, lease_id: int) -> LeaseInfo:
+        """Move the deadline of a lease to one TTL from now. Raises LeaseNotFound."""
         lease = self._lease(lease_id)
         self.checksum -= _lease_checksum(lease)
         lease.deadline = self.clock.elapsed + lease.ttl
@@ -536,12 +650,17 @@ class KeyValueStore:
             self._delete_scattered(keys, revision)
         self.checksum -= _lease_checksum(self.leases.pop(lease_id))
         self.data_bytes -= LEASE_BYTES
+        # Rebuild the heap when most of its entries belong to revoked leases. A sorted list is a
+        # heap.
         if len(self.deadlines) > 2 * len(self.leases):
             self.deadlines = sorted((lease.deadline, lease.id) for lease in self.leases.values())
         return self.revision
 
     def _delete_scattered(self, keys: list[bytes], revision: int) -> None:
-        """Delete sorted keys. A single deletion moves all later keys, and this moves them once."""
+        """Delete `keys`, which are sorted but need not be adjacent.
+
+        A deletion from `sorted_keys` moves all later names in this list. Here they move only once.
+        """
         remaining = list[bytes]()
         start = 0
         for key in keys:
@@ -553,18 +672,21 @@ class KeyValueStore:
         self.sorted_keys[:start] = remaining
 
     def expire(self) -> bool:
-        """Revoke some leases whose time has passed. Return True if more can be due.
+        """Revoke some leases whose deadline has passed. Return True if more can be due.
 
-        The leader calls it while leases exist. All keys of one lease end in one revision.
+        The leader proposes it regularly while leases exist. The keys of one lease are deleted in
+        one revision, even if they are more than `EXPIRY_STEPS`.
         """
         now = self.clock.elapsed
         steps = 0
-        self._next_revision()  # a new leader calls this first, also after a recovery
+        # This is a new leader's first command. So after a recovery, the revision increases at once.
+        self._next_revision()
         while self.deadlines and self.deadlines[0][0] <= now:
             if (steps := steps + 1) > EXPIRY_STEPS:
                 return True
             _, lease_id = heapq.heappop(self.deadlines)
             if (lease := self.leases.get(lease_id)) and lease.deadline > now:
+                # The lease was renewed after its entry was added to the heap.
                 heapq.heappush(self.deadlines, (lease.deadline, lease_id))
             elif lease:
                 steps += len(lease.keys)
@@ -572,10 +694,11 @@ class KeyValueStore:
         return False
 
     def seconds_until_expiry(self) -> float | None:
-        """Return when `expire` can next have an effect, or None if no time must be measured."""
+        """Return the seconds until `expire` can have an effect, or None if there is no deadline."""
         return self.deadlines[0][0] - self.clock.elapsed if self.deadlines else None
 
     def select_lease(self, lease_id: int, size: ResultSize, *, with_keys: bool) -> Steps[LeaseInfo]:
+        """Return the steps of a read of a lease. `with_keys` adds the sorted names of its keys."""
         lease = self._lease(lease_id)
         remaining = max(lease.deadline - self.clock.elapsed, 0)
         info = LeaseInfo(self.revision, lease_id, lease.ttl, remaining)
@@ -589,7 +712,7 @@ class KeyValueStore:
         return add_keys([*lease.keys])
 
     def select_lease_ids(self, size: ResultSize) -> Steps[tuple[int, list[int]]]:
-        """The result is the revision, and the ids."""
+        """Return steps whose result is the store's revision and the ids of all leases."""
         size.add(_ID_BYTES * len(self.leases))
         return finished((self.revision, [*self.leases]))
 
@@ -603,7 +726,7 @@ class KeyValueStore:
 
 
 def _written(put: Put, old: StoredKey | None, revision: int) -> StoredKey:
-    """Return the key after `put`."""
+    """Return the key as it is after `put` has replaced `old` at `revision`."""
     key, value, lease, _, ignore_value, ignore_lease = put
     if old is None:
         return StoredKey(key, value, revision, revision, 1, lease)
@@ -628,9 +751,11 @@ def _validate_read(request: Txn) -> None:
 
 def _is_plain(request: Range) -> bool:
     """Return True if the result is in the order of the keys, and has no filter."""
+    # The last four fields of a `Range` are the bounds of the revisions.
     return request.sort_by == "key" and not (request.descending or any(request[-4:]))
 
 
 def _size_of(event: KeyEvent) -> int:
+    """Return the bytes with which an event counts for `Limits.history_bytes`."""
     current, previous = event
     return _EVENT_BYTES + len(current.key) + (len(previous.value) if previous else 0)

@@ -9,9 +9,15 @@ from sys import getsizeof
 
 @dataclass(slots=True)
 class StoredLease:
-    """`deadline` is a value of `EntryClock.elapsed`.
+    """A lease in the store.
 
-    `request` is a random name, by which a client finds the lease if the response was lost.
+    Attributes:
+        ttl: the seconds from a renewal to the deadline.
+        deadline: the value of `EntryClock.elapsed` from which `expire` revokes the lease.
+        request: the random name that the client gave to its `request_lock` or `take`, or b"". If
+            the response is lost, the client does not know `id`, and withdraws the request by this
+            name.
+        keys: the names of the keys that end with the lease, as an ordered set.
     """
 
     id: int
@@ -22,20 +28,23 @@ class StoredLease:
 
     def detach(self, key: bytes) -> None:
         del self.keys[key]
-        # A dict keeps the memory of deleted keys, which the quota no longer counts.
+        # A dict keeps the memory of deleted keys, but the quota no longer counts them. So replace a
+        # dict that is mostly empty.
         if getsizeof(self.keys) > 256 * (len(self.keys) + 1):
             self.keys = dict.fromkeys([*self.keys])
 
 
 @dataclass
 class LeaseTable:
-    """Iterates over the ids in the order of their creation.
+    """The leases by their id. It iterates over the ids in the order of their creation.
 
-    Clients choose the ids, and Python hashes numbers without a secret. In a dict of numbers, they
-    could make each lookup examine all leases. So the keys are strings.
+    Clients of etcd choose the ids, and the hash of an int is predictable. With ints as the keys of
+    the dict, a client could choose ids that collide, and each lookup would examine all leases. The
+    hash of a string is random in each process, so the keys are the ids in hex.
     """
 
     _leases: dict[str, StoredLease] = field(default_factory=dict)
+    #: The leases that have a `request`, by this name.
     by_request: dict[bytes, StoredLease] = field(default_factory=dict)
 
     def __len__(self) -> int:

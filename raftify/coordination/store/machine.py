@@ -1,4 +1,20 @@
-"""CoordinationMachine: the state machine of the coordination service."""
+"""CoordinationMachine: the state machine of the coordination service.
+
+It connects `Coordination` to a Raft node. For the entry `coordination/1/renew [7]`, `apply` gives
+the store the clock of this entry, calls `Coordination.renew(7)`, and encodes the result. Queries
+work in the same way. The class also passes snapshots to `snapshot.py`, reports problems and
+metrics, and tells the node which commands are short enough for the event loop.
+
+A request can go wrong in these ways:
+
+- A client's entry cannot be decoded. All members reject it.
+- The store refuses the command, for example with LeaseNotFound. The error is the encoded result.
+- The command has a bug. All members raise the same exception, so they continue, and the caller gets
+  CommandFailed. If they stopped, they would stop again at this entry after each restart.
+- A MemoryError or RecursionError occurs. Other members can succeed, so this member stops.
+- An entry that only the leader can append is unknown. A later release has written it, so this
+  member stops before its state can differ.
+"""
 
 from __future__ import annotations
 
@@ -16,16 +32,17 @@ from raftify.errors.text import printable
 from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
 from raftify.raft.wire.problem import Problem, ProblemKind
 
-#: Clients choose the names of queues, and each name creates series in Prometheus. So only this
-#: number of queues is reported by name, with this many bytes of it.
+#: The metrics name at most this number of queues, and cut each name to `_NAME_BYTES`. Clients
+#: choose the names, and each name creates series in Prometheus.
 _REPORTED_QUEUES: Final = 50
 _NAME_BYTES: Final = 100
-#: The commands that change a few keys or leases, and their largest size; see `is_short_entry`.
+#: The commands that change only a few keys or leases; see `is_short_entry`.
 _SHORT_COMMANDS: Final = frozenset(
     method.key
     for method in protocol.COMMANDS.values()
     if method.name in {"put", "grant", "renew", "request_lock", "write_item", "enqueue", "release"}
 )
+#: The maximum size of a short entry, and the maximum number of keys that a short `release` deletes.
 _SHORT_BYTES: Final = 4096
 _SHORT_KEYS: Final = 4
 
@@ -34,10 +51,12 @@ class CoordinationMachine(StreamingStateMachine):
     """Applies the requests of `protocol.py` to `state`.
 
     Attributes:
-        last_index: that of the last command or snapshot, or 0 before the first one.
-        on_change: is called once, when `last_index` changes.
-        local_reads: functions of this process, by the secret query that runs them.
-        watch_count: the watches on this member.
+        state: the store. A snapshot replaces this object.
+        last_index: the log index of the last command or snapshot, or 0 before the first one.
+        on_change: is called at the next change of `last_index`, and is then removed. The call can
+            come from the state machine's thread.
+        local_reads: the running reads of `MemberCaller`, by the secret query that runs them.
+        watch_count: the number of watches on this member, for the metrics.
     """
 
     name_in_errors = "the coordination service"
@@ -48,9 +67,11 @@ class CoordinationMachine(StreamingStateMachine):
         self.on_change: Callable[[], object] | None = None
         self.local_reads: dict[bytes, Callable[[Coordination], None]] = {}
         self.watch_count = 0
+        #: The names of the commands whose bug was logged. Each is logged only once.
         self._failed_commands: set[str] = set()
 
-    # The node reads these two on another thread. Properties cost nothing for each command.
+    # The node reads these two properties on another thread than `apply`. They are computed on
+    # demand, so that a command need not update them.
     @property
     def problems(self) -> list[Problem]:  # type: ignore[override]
         usage = self.state.usage()
@@ -79,21 +100,26 @@ class CoordinationMachine(StreamingStateMachine):
         }
 
     def _decode(self, data: bytes) -> tuple[str, Sequence[Any]]:
+        """Return the method and the arguments of an entry. Only the leader can change settings."""
         if not self.entry_is_from_leader:
             return protocol.decode_request(data, protocol.COMMANDS)
         try:
             return protocol.decode_request(data, protocol.SETTINGS)
         except RejectEntry:
-            # A later release changes the version with such an entry. A client cannot propose one.
+            # A later release raises the version with such an entry, so this member must stop. A
+            # client cannot cause this stop, because it cannot propose an entry of the leader.
             raise ConfigError(
                 f"the entry does not belong to version {protocol.VERSION} of the coordination "
                 "service: install the release of the other members, or check the data directory"
             ) from None
 
     def is_short_entry(self, data: bytes) -> bool:
+        """Return True for a small command that changes a few keys. It can run on the event loop."""
         key, _, encoded = data[:_SHORT_BYTES].partition(b" ")
         if len(data) > _SHORT_BYTES or key not in _SHORT_COMMANDS:
             return False
+        # Even a small command is slow if it compacts the history. The first write after a recovery
+        # deletes all of it.
         if self.state.is_cleanup_near() or self.entry_recoveries > self.state.recoveries:
             return False
         if (method := protocol.COMMANDS[key]).name != "release":
@@ -111,7 +137,7 @@ class CoordinationMachine(StreamingStateMachine):
         except (MemoryError, RecursionError):
             raise  # other members can succeed, so this one must stop
         except Exception as error:
-            # All members have the same defect, so a stop would end the cluster at each start.
+            # All members have the same bug. If they stopped, the cluster could not start again.
             if name not in self._failed_commands:
                 self._failed_commands.add(name)
                 logging.getLogger("raftify").exception("%s failed at %d", name, self.entry_index)
@@ -141,6 +167,7 @@ class CoordinationMachine(StreamingStateMachine):
         self._changed()
 
     def _with_clock(self) -> Coordination:
+        """Give the store the index and the time of the latest entry, and return the store."""
         self.state.clock = EntryClock(
             self.entry_index, self.entry_time, self.entry_elapsed, self.entry_recoveries
         )
@@ -154,7 +181,10 @@ class CoordinationMachine(StreamingStateMachine):
 
 
 def _queue_counts(state: Coordination) -> Counter[str]:
-    """Return `coordination_queue_items/STATE/NAME`. The name "(other)" has the further queues."""
+    """Return the metrics `coordination_queue_items/STATE/NAME`.
+
+    The name "(other)" has the sum of all queues after the first `_REPORTED_QUEUES`.
+    """
     queues, _ = state.queue_page(b"queues/", _REPORTED_QUEUES)
     total = QueueLengths.of(b"", state.queue_keys.__getitem__)
     counts = Counter[str]()

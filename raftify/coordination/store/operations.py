@@ -10,9 +10,12 @@ from typing import Final, Literal, NamedTuple
 
 from raftify.errors import Rejected
 
+#: The `end` of a range without an upper bound.
 ALL: Final = b"\0"
+#: 1.5 MiB, as in etcd. It limits a request of the etcd API, and each key together with its value.
 MAX_REQUEST_BYTES: Final = 3 << 19
-#: Levels of transactions. With more, the recursion limit of a member could decide the result.
+#: The maximum nesting of transactions. Without this limit, a deep transaction could succeed on one
+#: member, and exceed Python's recursion limit on another.
 MAX_TXN_DEPTH: Final = 30
 
 
@@ -23,27 +26,31 @@ def prefix_end(prefix: bytes) -> bytes:
 
 
 def in_range(candidate: bytes, key: bytes, end: bytes) -> bool:
+    """Return True if the key `candidate` is in the range of `key` and `end`."""
     return key <= candidate and (end == ALL or candidate < end) if end else candidate == key
 
 
 class StoreError(Rejected):
-    """The store rejected a request. Clients of etcd compare the message, so it is that of etcd."""
+    """The store rejected a request, which had no effect.
+
+    Clients of etcd compare the complete message. So an error that etcd also has keeps etcd's text.
+    """
 
 
 class InvalidRequest(StoreError):
-    pass
+    """An argument is invalid, or the request exceeds a limit."""
 
 
 class ResultTooLarge(InvalidRequest):
-    pass
+    """The result, or the work to find it, exceeds the limit of a `ResultSize`."""
 
 
 class OutOfRange(StoreError):
-    pass
+    """A revision is not available, or a TTL is too long."""
 
 
 class RevisionCompacted(OutOfRange):
-    """`revision` is the oldest one that can be read or watched."""
+    """The history no longer has the requested revision. `revision` is the oldest available one."""
 
     def __init__(self, revision: int) -> None:
         super().__init__("mvcc: required revision has been compacted")
@@ -51,15 +58,21 @@ class RevisionCompacted(OutOfRange):
 
 
 class LeaseNotFound(StoreError):
-    pass
+    """The lease has ended, or has never existed."""
 
 
 class LeaseExists(StoreError):
-    pass
+    """The id that the client has chosen for a new lease is in use."""
 
 
 class StoredKey(NamedTuple):
-    """A key with its value. `version` counts its writes; it is 0 if the key does not exist."""
+    """A key with its value.
+
+    Attributes:
+        create_revision, mod_revision: the revisions of its creation and of its last write.
+        version: the number of writes since its creation; 0 if the key does not exist.
+        lease: the id of the lease with which the key ends, or 0.
+    """
 
     key: bytes
     value: bytes = b""
@@ -77,9 +90,11 @@ class KeyEvent(NamedTuple):
 
 
 class EventPage(NamedTuple):
-    """All requested events up to `revision`. With `has_more`, the store has a later revision.
+    """The events of a range, from a requested revision up to and including `revision`.
 
-    `size` counts the bytes of their keys and values.
+    Attributes:
+        size: the bytes of their keys, values and previous values.
+        has_more: the store has a later revision, so another page follows.
     """
 
     events: list[KeyEvent]
@@ -89,7 +104,11 @@ class EventPage(NamedTuple):
 
 
 class Range(NamedTuple):
-    """Reads keys. 0 means no limit, no bound, or the current revision. Bounds are inclusive."""
+    """Reads the keys of a range.
+
+    0 means no limit in `limit`, the current revision in `revision`, and no bound in the last four
+    fields. The bounds are inclusive. The limit applies last, after the bounds and the sorting.
+    """
 
     key: bytes
     end: bytes = b""
@@ -106,6 +125,14 @@ class Range(NamedTuple):
 
 
 class Put(NamedTuple):
+    """Writes a key.
+
+    Attributes:
+        lease: the id of the lease with which the key ends. 0 detaches the key from its lease.
+        prev_kv: the result contains the previous value.
+        ignore_value, ignore_lease: the key keeps its value or its lease. It must exist.
+    """
+
     key: bytes
     value: bytes = b""
     lease: int = 0
@@ -115,6 +142,8 @@ class Put(NamedTuple):
 
 
 class DeleteRange(NamedTuple):
+    """Deletes the keys of a range. With `prev_kv`, the result contains them."""
+
     key: bytes
     end: bytes = b""
     prev_kv: bool = False
@@ -148,11 +177,13 @@ class Txn(NamedTuple):
 
     @property
     def is_read_only(self) -> bool:
+        """True if neither branch has a write, at any depth."""
         operations = self.success + self.failure
         return all(op.range or (op.txn and op.txn.is_read_only) for op in operations)
 
     @property
     def is_too_deep(self) -> bool:
+        """True if there are more than `MAX_TXN_DEPTH` levels. The check uses no recursion."""
         level = [self]
         for _ in range(MAX_TXN_DEPTH):
             level = [op.txn for txn in level for op in txn.success + txn.failure if op.txn]
@@ -165,11 +196,13 @@ class OpResult(NamedTuple):
     """The result of any operation.
 
     Attributes:
-        revision: that of the store after the operation.
-        kvs: the keys of a `Range`, or the previous values if `prev_kv` was set.
-        total: the number of keys in the range, before bounds and limit; or of deleted keys.
-        has_more: the limit of a `Range` has removed keys.
-        succeeded, results: of a `Txn`.
+        revision: the store's revision after the operation.
+        kvs: the keys that a `Range` has found, or the previous values if `prev_kv` was set.
+        total: for a `Range`, the number of keys in the range, before bounds and limit apply. For a
+            `DeleteRange`, the number of deleted keys.
+        has_more: the limit of a `Range` has removed keys from the result.
+        succeeded: all conditions of a `Txn` were true.
+        results: one result for each operation of the branch that the `Txn` has run.
     """
 
     revision: int
@@ -195,22 +228,29 @@ _MAX_OPERATIONS: Final = 128
 
 
 def _inner_size(txn: Txn) -> int:
+    """Return the number of all conditions and operations in `txn` and its inner transactions."""
     inner = [_inner_size(op.txn) for op in txn.success + txn.failure if op.txn]
     return sum(map(len, txn)) + sum(inner)
 
 
 def _size(txn: Txn) -> int:
+    """Return the number of conditions or the size of the larger branch, whichever is larger."""
     branches = (sum(1 + (_inner_size(op.txn) if op.txn else 0) for op in ops) for ops in txn[1:])
     return max(len(txn.compare), *branches)
 
 
 def check_size(txn: Txn) -> None:
+    """Raise InvalidRequest if `txn` exceeds `_MAX_OPERATIONS`."""
     if _size(txn) > _MAX_OPERATIONS:
         raise InvalidRequest("too many operations in txn request")
 
 
 def validate(txn: Txn) -> tuple[set[bytes], list[DeleteRange]]:
-    """Raise InvalidRequest if `txn` is invalid in any state. Return what it can put and delete."""
+    """Raise InvalidRequest for the errors in `txn` that do not depend on the store's data.
+
+    Return the keys that either branch puts and the ranges that either branch deletes. The check of
+    an outer transaction needs them.
+    """
     check_size(txn)
     for compare in txn.compare:
         validate_key(compare.key)
@@ -221,10 +261,16 @@ def validate(txn: Txn) -> tuple[set[bytes], list[DeleteRange]]:
 
 
 def _validate_branch(branch: tuple[TxnOp, ...]) -> tuple[set[bytes], list[DeleteRange]]:
+    """Check a branch like `validate`.
+
+    All writes of a branch have one revision, in which a key can have only one event. So a key that
+    is put must not be put again or deleted. Deletions can overlap.
+    """
     puts = set[bytes]()
     deletes = list[DeleteRange]()
     for op in branch:
         if op.count(None) != len(op) - 1:
+            # An operation needs exactly one field. This is etcd's text for an empty operation.
             raise InvalidRequest("key not found")
         own_puts, own_deletes = validate(op.txn) if op.txn else (set(), [])
         if op.put:

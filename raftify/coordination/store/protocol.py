@@ -1,8 +1,18 @@
 """The bytes of the requests to `Coordination`, and of their results.
 
-A request is `coordination/VERSION/METHOD`, a space, and a MessagePack array of all arguments. A
-result is a MessagePack value, or `_FAILURE` and an error. The type hints of the method select the
-types, so the bytes select no code.
+A request is `coordination/VERSION/METHOD`, a space, and a MessagePack array of all arguments. For
+example, `Coordination.renew(7)` is `coordination/1/renew` with the array [7]. A result is a
+MessagePack value, or `_FAILURE` and an array with an error's class name, message and revision.
+
+Any client can send any bytes, and each member decodes each entry. So these rules apply.
+
+Invariants:
+
+- The bytes select no code except a method in `COMMANDS`, `QUERIES` or `SETTINGS`, or an error in
+  `ERRORS`. The type hints of the method select the types. So a change of these hints changes the
+  format of the log.
+- A request has at most `MAX_VALUES` values, which are counted before any object is created.
+- All members reject an invalid request with the same message.
 """
 
 from __future__ import annotations
@@ -23,9 +33,9 @@ from raftify.messagepack import measure
 
 #: The version of the requests, of their effects, and of snapshots; see decision 31.
 VERSION: Final = 1
-#: No MessagePack value begins with this byte.
+#: Begins a result that is an error. No MessagePack value begins with this byte.
 _FAILURE: Final = b"\xc1"
-#: The exceptions that reach a caller as themselves.
+#: The exceptions that a result can contain. The caller raises the same class.
 ERRORS: Final = (
     errors.CommandFailed,
     errors.ConfigError,
@@ -37,9 +47,11 @@ ERRORS: Final = (
     operations.ResultTooLarge,
     RevisionCompacted,
 )
-#: The MessagePack values of a request, at all levels. One byte can become an object of 100 bytes.
-#: The largest valid transaction has about 5,500.
+#: The maximum number of MessagePack values in a request, at all levels. A limit in bytes is not
+#: sufficient, because one byte can become an object of 100 bytes on each member. The largest valid
+#: transaction has about 5,500 values.
 MAX_VALUES: Final = 8192
+#: Checks that bytes are one complete MessagePack value, without creating its objects.
 _skip: Final = msgpack.Decoder(Raw).decode
 _ERROR: Final = msgpack.Decoder(tuple[str, str, int])
 
@@ -47,7 +59,9 @@ _ERROR: Final = msgpack.Decoder(tuple[str, str, int])
 def decode(decoder: msgpack.Decoder[Any], data: bytes) -> Any:
     """Return the value in foreign bytes, or raise MalformedMessage."""
     try:
-        _skip(data)  # the decoder allocates the announced length of an array before it reads it
+        # The decoder allocates the announced length of an array before it reads the items. So first
+        # check that the data really has these items.
+        _skip(data)
         return decoder.decode(data)
     except (MsgspecError, ValueError, OverflowError, RecursionError) as error:
         raise errors.MalformedMessage(str(error)) from None
@@ -66,21 +80,23 @@ def _has_few_values(data: bytes) -> bool:
 
 
 def _base_value(value: object) -> object:
+    """Convert an instance of a subclass of int, float or str to this base class."""
     for base in (int, float, str):
         if isinstance(value, base):
             return base(value)
     raise TypeError(f"the type {type(value).__name__} is not supported")
 
 
-#: A subclass of a number or a string loses its class.
+#: Returns a value as MessagePack. A subclass of a number or a string is encoded as its base class.
 encode: Final = msgpack.Encoder(enc_hook=_base_value).encode
 
 
 class StoreMethod:
-    """A command or a query of `Coordination`."""
+    """Encodes and decodes the arguments and the result of one method of `Coordination`."""
 
     def __init__(self, name: str) -> None:
         self.name = name
+        #: The beginning of each request for this method, without the space.
         self.key = f"coordination/{VERSION}/{name}".encode()
         function = getattr(Coordination, name)
         self._signature = inspect.signature(function)
@@ -91,8 +107,9 @@ class StoreMethod:
         self._takes_txn = Txn in hints.values()
 
     def encode_request(self, args: Sequence[object], kwargs: Mapping[str, object]) -> bytes:
-        """Raise ConfigError if an argument cannot be encoded."""
+        """Return the request for a call. Raises ConfigError if an argument cannot be encoded."""
         try:
+            # A request has all arguments by position. Binding is slow, so a complete call skips it.
             if kwargs or len(args) != self._count:
                 bound = self._signature.bind(None, *args, **kwargs)
                 bound.apply_defaults()
@@ -102,10 +119,10 @@ class StoreMethod:
             raise errors.ConfigError(f"invalid argument of {self.name}: {error}") from None
 
     def decode_arguments(self, data: bytes) -> tuple[Any, ...] | None:
-        """Return None if they are invalid.
+        """Return the arguments in `data`, or None if they are invalid.
 
         The reason is omitted, because it can differ between members: a deep transaction causes a
-        RecursionError on one, and only exceeds `MAX_TXN_DEPTH` on another.
+        RecursionError on one member, and only exceeds `MAX_TXN_DEPTH` on another.
         """
         if not _has_few_values(data):
             return None
@@ -132,14 +149,17 @@ class StoreMethod:
 
 
 def _by_key(names: str) -> dict[bytes, StoreMethod]:
+    """Return the methods with these names, which spaces separate, by `StoreMethod.key`."""
     return {method.key: method for method in map(StoreMethod, names.split())}
 
 
+#: The methods that change the store. Each call is a log entry.
 COMMANDS: Final = _by_key(
     "put delete txn compact grant renew revoke expire set_gateway "
     "request_lock write_item enqueue take renew_leases release withdraw"
 )
-#: The etcd API runs in the process of a member, so its reads need no encoding.
+#: The methods that a client in another process can read with. The reads of the etcd API are not
+#: here, because it runs in the process of a member; see `MemberCaller.read`.
 QUERIES: Final = _by_key(
     "range current_revision lock_position contenders page usage lock_page queue_page"
 )
@@ -163,12 +183,13 @@ def decode_request(data: bytes, methods: Mapping[bytes, StoreMethod]) -> tuple[s
 
 
 def encode_error(error: errors.RaftifyError) -> bytes:
+    """Return the result from which `StoreMethod.decode_result` raises `error` again."""
     revision = error.revision if isinstance(error, RevisionCompacted) else 0
     return _FAILURE + encode((type(error).__name__, str(error), revision))
 
 
 def entry_text(data: bytes) -> str | None:
-    """Return a command as text, or None if it is invalid."""
+    """Return a log entry as text, such as `renew(7)`, or None if it is not a valid command."""
     try:
         name, arguments = decode_request(data, COMMANDS | SETTINGS)
     except errors.RejectEntry:

@@ -1,7 +1,10 @@
 """The sizes with which the data counts for its quota, and the limit of a result.
 
-The sizes must be equal on all members, so they are constants. They are the memory that CPython
-needs for the objects, with the indexes and with the references that a snapshot copies.
+All data is in memory, so the quota counts memory, not only the bytes of keys and values. Each
+member decides in `apply` whether a write fits, and all members must agree. So the memory is not
+measured. Each object counts with a constant: a key of 10 bytes with a value of 100 bytes counts as
+510 bytes. The constants are the memory that CPython needs for the objects, with their indexes and
+with the references that a snapshot copies.
 """
 
 from __future__ import annotations
@@ -12,28 +15,33 @@ from typing import Final, NamedTuple
 
 from raftify.coordination.store.operations import ResultTooLarge, StoredKey
 
+#: The bytes with which a key without a lease counts, beside its name and its value.
 _KEY_BYTES: Final = 400
-#: A key with a lease is also in the index of its lease, and its name can be in that of the locks.
+#: The same for a key with a lease, which is also in the index of its lease. Its name counts twice,
+#: because the index of the locks can have a copy of it.
 _LEASED_KEY_BYTES: Final = 900
 LEASE_BYTES: Final = 700
-#: The result of a command fits into a message of the default size.
+#: The limit for the result of a command or a query. It fits into a gRPC message of the default
+#: size.
 RESULT_BYTES: Final = 7 << 20
-#: An item of a result counts with this size more.
+#: The bytes with which each item of a result counts, beside its name and its value.
 _ITEM_BYTES: Final = 56
+#: The fraction of the quota from which the members report a warning.
 _WARNING_LEVEL: Final = 0.8
 
 
 class Limits(NamedTuple):
     """The replicated settings. Only an administrator can change them."""
 
+    #: The quota for the keys and leases.
     data_bytes: int = 256 << 20
     #: Above this size, the oldest quarter of the history is compacted. The history does not count
-    #: for the quota, because a deletion moves its values there and would free nothing.
+    #: for the quota. Otherwise a deletion would free nothing, because it moves its values there.
     history_bytes: int = 128 << 20
 
 
 class Usage(NamedTuple):
-    """The size of the keys and leases, and that of the history, which has a separate limit."""
+    """The bytes of the keys and leases, the bytes of the history, and the limits of both."""
 
     data_bytes: int
     history_bytes: int
@@ -48,6 +56,7 @@ class Usage(NamedTuple):
         return self.data_bytes >= _WARNING_LEVEL * self.limits.data_bytes
 
 
+#: The advice at the end of each message about the quota.
 REMEDY: Final = "delete keys, or raise the quota with `raftify-cli quota --set MIB`"
 
 
@@ -62,7 +71,10 @@ def stored_size(kv: StoredKey | None) -> int:
 class ResultSize:
     """Counts the items of one result while they are found, so that a search stops at the limit.
 
-    With `max_visits`, a search that would examine more keys and events does not start.
+    Args:
+        limit: the maximum size of the result in bytes.
+        max_visits: the maximum number of keys and events that the search can examine. A search
+            announces them with `visit`, so a longer search does not start.
     """
 
     def __init__(self, limit: float, max_visits: float = math.inf) -> None:
@@ -77,7 +89,7 @@ class ResultSize:
             raise ResultTooLarge("the request examines too many keys")
 
     def add(self, size: int) -> None:
-        """Count an item. Raises ResultTooLarge."""
+        """Count an item of `size` bytes. Raises ResultTooLarge."""
         self._size += _ITEM_BYTES + size
         if self._size > self._limit:
             raise ResultTooLarge(
@@ -86,6 +98,7 @@ class ResultSize:
             )
 
     def collect(self, kvs: Iterable[StoredKey]) -> tuple[StoredKey, ...]:
+        """Count the keys, and return them. Raises ResultTooLarge as soon as they do not fit."""
         found = []
         for kv in kvs:
             self.add(len(kv.key) + len(kv.value))

@@ -1,8 +1,19 @@
 """The snapshot of `Coordination`. It contains only data, and no index that can be computed.
 
-After `_MAGIC` and the version follow lists of records: the header, the gateways, the leases, the
-heap of deadlines, the keys and the history. Each list consists of MessagePack arrays with their
-length before them, and ends with an empty array. Small arrays let other threads run between them.
+A snapshot must not pause the member for long. So `write_snapshot` only copies references to the
+immutable keys and events, and the fields of the leases. Another thread then encodes them.
+
+After `_MAGIC` and the version, the file has six lists of *snapshot records*: the header, the
+gateways, the leases, the heap of deadlines, the keys in their order, and the history. Each list
+consists of MessagePack arrays of about 1 MiB at most, and ends with an empty array. Four bytes
+before each array give its length. The arrays are small because the encoder holds the GIL.
+
+The history is stored newest first, and without the new values, so that no value is stored twice.
+Example: the key "a" was set to 1, then to 2. The file has the key with the value 2, then an event
+with the previous value 1, then an event without a previous value. The reader takes the new value of
+the first event from the key, and that of the second event from the first.
+
+The header has the digest of the writer's state. The reader compares it with that of its result.
 """
 
 from __future__ import annotations
@@ -29,13 +40,14 @@ from raftify.raft.state_machine import BinaryWriter
 T = TypeVar("T")
 
 _MAGIC: Final = b"raftify coordination "
-#: An array ends after the record that reaches this size. A record counts with `_RECORD_BYTES` more.
+#: An array ends with the snapshot record at which it reaches this size in bytes. Each record counts
+#: with its key, its value and `_RECORD_BYTES`.
 _ARRAY_BYTES: Final = 1 << 20
 _RECORD_BYTES: Final = 1024
 
 
 class _Record(Struct, array_like=True, forbid_unknown_fields=True):
-    pass
+    """A snapshot record. It is encoded as an array, so the order of its fields is the format."""
 
 
 class _Header(_Record):
@@ -55,7 +67,7 @@ class _Lease(_Record):
 
 
 class _Undo(_Record):
-    """An event without its new value, which the key's next event or the store has."""
+    """An event without its new value. The key's next event or the store has this value."""
 
     key: bytes
     revision: int
@@ -95,6 +107,8 @@ def _size_of(kv: StoredKey | None) -> int:
 
 
 def _write_list(file: BinaryWriter, records: Iterable[T], size_of: Callable[[T], int]) -> None:
+    """Write the snapshot records in arrays, and then the empty array that ends the list."""
+
     def write(array: list[T]) -> None:
         data = encode(array)
         file.write(len(data).to_bytes(4) + data)
@@ -118,7 +132,9 @@ def read_snapshot(file: BinaryIO) -> Coordination:
         StorageError: it has another version.
         StorageCorrupted: its content is invalid.
     """
-    while file.read(_ARRAY_BYTES):  # the node verifies the checksum at the end of the file
+    # The node verifies the file's checksum when a read reaches the end. Do this first, so that a
+    # damaged file is not reported as the snapshot of another program or version.
+    while file.read(_ARRAY_BYTES):
         pass
     file.seek(0)
     if _read(file, len(_MAGIC)) != _MAGIC:
@@ -141,7 +157,10 @@ def read_snapshot(file: BinaryIO) -> Coordination:
 
 
 def _read(file: BinaryIO, size: int) -> bytes:
-    """Return `size` bytes, or fewer at the end of the file. A damaged size can be huge."""
+    """Return `size` bytes, or fewer at the end of the file.
+
+    It reads in parts, because a damaged `size` can be huge, and one `read` would allocate it.
+    """
     parts = []
     while part := file.read(min(size, _ARRAY_BYTES)):
         parts.append(part)
@@ -150,6 +169,8 @@ def _read(file: BinaryIO, size: int) -> bytes:
 
 
 def _read_state(file: BinaryIO) -> Coordination:
+    """Read the lists after the version. Raises MalformedMessage if they are not a valid state."""
+
     def read(kind: type[T]) -> Iterator[T]:
         decoder = msgpack.Decoder(GenericAlias(list, kind))
         while array := decode(decoder, _read(file, int.from_bytes(_read(file, 4)))):
@@ -180,11 +201,17 @@ def _read_state(file: BinaryIO) -> Coordination:
 
 
 def _events(state: Coordination, undos: Iterable[_Undo]) -> list[KeyEvent]:
-    """Return the history. All versions of a key share its bytes, as they did in the writer."""
+    """Return the history, oldest first, from `undos`, which are newest first.
+
+    All versions of a key share one object for its name, as they did in the writer. Otherwise the
+    restored state would need more memory than the limits count.
+    """
     events = list[KeyEvent]()
+    # For each key: its state before the oldest event so far. None if it did not exist then.
     earlier = dict[bytes, StoredKey | None]()
     for undo in undos:
         current = earlier.get(undo.key, state.values.get(undo.key))
+        # If the key does not exist after the event, the event is a deletion.
         current = current or StoredKey(undo.key, mod_revision=undo.revision)
         previous = earlier[current.key] = undo.previous and undo.previous._replace(key=current.key)
         events.append(KeyEvent(current, previous))

@@ -1,16 +1,35 @@
-"""Coordination: the replicated state of the coordination service.
+"""Coordination: the key-value store with the commands of locks, elections, maps and queues.
 
-All data of the primitives is in ordinary keys. Clients of etcd can write them, too, so the commands
-accept any content.
+With only the requests of etcd, a client needs several round trips to take an item from a queue, and
+must retry after conflicts. Here each operation is one command. Its data is still in ordinary keys,
+so watches, leases, snapshots and the quota work for all primitives::
 
     NAME/LEASE                          a holder or a waiter of a lock or an election, as in etcd
-    maps/NAME/KEY                       a value of a map
+    maps/NAME/KEY                       a value of a map; with a TTL, it has a lease
     queues/NAME/items/ID                an item; ID is its revision, "/", and its key if it has one
     queues/NAME/keys/KEY                exists while an item has this key
     queues/NAME/ready/ID                the item can be taken; the value has its `_Attempts`
-    queues/NAME/taken/ID                the same while a worker has the item; it has a lease
-    queues/NAME/dead/ID                 an item after its last attempt
-    queue-timers/MICROSECONDS/TARGET    the same for a delayed item; TARGET is its key in ready/
+    queues/NAME/taken/ID                replaces ready/ID while a worker has it; it has a lease
+    queues/NAME/dead/ID                 the item after its last attempt; it replaces items/ID
+    queue-timers/MICROSECONDS/TARGET    a delayed item; TARGET is its future key in ready/
+
+The holders and waiters of a lock are its *contenders*. Their order is that of their *tokens*, the
+revisions at which their keys were created. Example: three clients request a lock at the revisions
+7, 8 and 9. Token 7 holds it. Token 9 waits for a change of the key of token 8, and then reads its
+position again. So a release wakes one waiter, not all.
+
+Example for a queue: `enqueue` writes items/ID and ready/ID. `take` replaces ready/ID by taken/ID
+with a new lease. `release` with the outcome "done" deletes the item. If the job fails or its lease
+expires, the item returns to ready/, or moves to dead/ after its last attempt. With a delay, the
+item first waits in queue-timers/, until `expire` moves it to ready/.
+
+Invariants:
+
+- Clients of etcd can write all these keys. So no command may fail because of their content.
+- Unless such a client interferes, each key in items/ has exactly one key in ready/, taken/ or
+  queue-timers/.
+- The attributes of this class are indexes. `_index` computes them from the keys, so a snapshot does
+  not contain them.
 """
 
 from __future__ import annotations
@@ -38,33 +57,48 @@ from raftify.coordination.store.operations import (
 )
 from raftify.coordination.store.quota import LEASE_BYTES, RESULT_BYTES, ResultSize, stored_size
 
-#: The first parts of the keys that do not belong to locks.
+#: The first parts of the keys of maps and queues. The name of a lock must not begin with such a
+#: part.
 RESERVED_NAMES: Final = ("maps", "queues", "queue-timers")
-#: The ids of the primitives' leases. They grow, so neighbours in a lock have neighbouring keys.
+#: The ids of the leases that the commands of this module create. An id is the start of this range
+#: plus a revision. So their keys NAME/LEASE sort in the order of their tokens, and the range that a
+#: waiter watches normally has no keys of other contenders.
 _LEASE_IDS: Final = range(0x7261 << 48, 0x7262 << 48)
+#: The prefix of all timers. It includes the first of the 20 digits of the time.
 _TIMERS: Final = b"queue-timers/0"
 _TIMER: Final = re.compile(_TIMERS + rb"(\d{19})/(queues/[^/]*/ready/.*)", re.DOTALL)
 _TAKEN: Final = re.compile(rb"(queues/[^/]*/)taken/(.*)", re.DOTALL)
 _ATTEMPTS: Final = re.compile(rb"(\d{1,18}) (\d{1,18}) ([01])")
-#: Further stops of an item's workers count as attempts. A timeout around the block of a hanging
-#: job is also a stop, and would repeat this job forever.
+#: This number of an item's jobs can end as "stopped" without using an attempt. Later stops count as
+#: failures. A timeout around a hanging job is also a stop, and would otherwise repeat it forever.
 _FREE_STOPS: Final = 10
-#: Taken items can exceed the quota by this size, because workers must be able to empty a queue.
+#: `take` ignores the quota while the keys and leases of all taken items have at most these bytes.
+#: Otherwise workers could not empty a queue that has filled the quota.
 _TAKEN_RESERVE: Final = 8 << 20
+#: The maximum length of the name of a request; see `StoredLease.request`.
 REQUEST_BYTES: Final = 12
 _MICROSECOND: Final = 1e-6
+#: The limits for one result of `page`, `lock_page` and `queue_page`: its items, and about its
+#: bytes.
 _PAGE_KEYS: Final = 1000
 _PAGE_BYTES: Final = 1 << 20
 _QUEUE_KEY: Final = re.compile(rb"queues/[^/]*/(items|ready|taken|dead)/")
-#: `lock_page` returns this much of a contender's value.
+#: `lock_page` returns at most these bytes of a contender's value.
 _OWNER_BYTES: Final = 200
 
-#: How the block of a job has ended. With "unused", it has not begun.
+#: How the `with` block of a job has ended: "done" normally, "failed" with an exception, "stopped"
+#: with a cancellation or an exit of the program. With "unused", the block has not begun.
 BlockEnd = Literal["done", "failed", "stopped", "unused"]
 
 
 class LockPosition(NamedTuple):
-    """`own` has the lock if `blockers` is None. Otherwise a key in this range must end first."""
+    """Whether a contender holds its lock at `revision`.
+
+    Attributes:
+        own: the key of the contender.
+        blockers: None if the contender holds the lock. Otherwise the range of keys to watch: the
+            contender cannot get the lock before one of these keys is deleted.
+    """
 
     revision: int
     own: StoredKey
@@ -72,7 +106,7 @@ class LockPosition(NamedTuple):
 
 
 class KeyPage(NamedTuple):
-    """Keys at `revision`. `next_key` is empty on the last page."""
+    """Keys at `revision`. The next page begins at `next_key`, which is empty on the last page."""
 
     revision: int
     kvs: list[StoredKey]
@@ -80,7 +114,14 @@ class KeyPage(NamedTuple):
 
 
 class Contender(NamedTuple):
-    """A holder or a waiter. `lock` is a result of `lock_of`, and `position` counts from 1."""
+    """A holder or a waiter of a lock, for `raftify-cli describe`.
+
+    Attributes:
+        lock: the name of the lock and "/", as `lock_of` returns it.
+        position: the place in the order of the lock's contenders, from 1.
+        owner: the beginning of the key's value, which names the client.
+        ttl: the TTL of its lease in seconds.
+    """
 
     lock: bytes
     position: int
@@ -90,6 +131,8 @@ class Contender(NamedTuple):
 
 
 class QueueLengths(NamedTuple):
+    """The number of items of a queue in each state."""
+
     name: bytes
     ready: int
     delayed: int
@@ -98,13 +141,23 @@ class QueueLengths(NamedTuple):
 
     @classmethod
     def of(cls, name: bytes, count: Callable[[bytes], int]) -> QueueLengths:
-        """`count` returns the number of keys in a part of the queue, such as `ready`."""
+        """Compute the lengths with `count`, which returns the number of keys in a part of a queue.
+
+        Timers are sorted by time, not by queue. So the delayed items are computed as the items that
+        are neither ready nor taken.
+        """
         items, ready, taken, dead = map(count, (b"items", b"ready", b"taken", b"dead"))
         return cls(name, ready, max(items - ready - taken, 0), taken, dead)
 
 
 class Delivery(NamedTuple):
-    """An item that was taken at `revision`. `own` is its key in taken/, unless there was none."""
+    """The result of `take` at `revision`.
+
+    Attributes:
+        own: the item's key in taken/, which has the lease. None if no item was ready.
+        value: the encoded item.
+        attempt: one more than the number of failed attempts.
+    """
 
     revision: int
     own: StoredKey | None = None
@@ -113,7 +166,13 @@ class Delivery(NamedTuple):
 
 
 class _Attempts(NamedTuple):
-    """The earlier deliveries of an item. `is_last`: the item is dead if the running one fails."""
+    """The earlier deliveries of an item: the value of its key in ready/, taken/ or queue-timers/.
+
+    Attributes:
+        failed, stopped: the number of jobs that have ended with this `BlockEnd`.
+        is_last: the item becomes a dead letter if the running job fails. `take` stores this,
+            because only the worker knows `max_attempts`, and the job can fail by an expiry.
+    """
 
     failed: int = 0
     stopped: int = 0
@@ -121,6 +180,7 @@ class _Attempts(NamedTuple):
 
     @classmethod
     def of(cls, kv: StoredKey) -> _Attempts:
+        """Parse the value of `kv`. An invalid value counts as an item without earlier attempts."""
         match = _ATTEMPTS.fullmatch(kv.value)
         return cls(int(match[1]), int(match[2]), match[3] == b"1") if match else cls()
 
@@ -129,7 +189,10 @@ class _Attempts(NamedTuple):
 
 
 def prefix_of(kind: Literal["maps", "queues"], name: str) -> bytes:
-    """Return the prefix of a map or a queue. It is not a prefix of another one."""
+    """Return the prefix of the keys of a map or a queue.
+
+    A "/" in the name is escaped, so that the map "a" does not contain the keys of the map "a/b".
+    """
     return f"{kind}/{name.replace('%', '%25').replace('/', '%2F')}/".encode()
 
 
@@ -138,18 +201,21 @@ def lock_key(name: str, lease_id: int) -> bytes:
 
 
 def lock_of(kv: StoredKey) -> bytes:
-    """Return `NAME/` if the key is a contender of a lock, and otherwise no bytes."""
+    """Return `NAME/` if `kv` is a contender of a lock, and otherwise b"".
+
+    A contender has a lease, and its key ends with "/" and the id of this lease in hex.
+    """
     suffix = b"/%x" % kv.lease
     return kv.key[: 1 - len(suffix)] if kv.lease and kv.key.endswith(suffix) else b""
 
 
 @dataclass
 class Coordination(KeyValueStore):
-    """The key-value store with the commands of the primitives.
+    """The replicated state of the coordination service. `protocol.py` lists its requests.
 
     Attributes:
-        locks: the sorted tokens and keys of the contenders, by the result of `lock_of`.
-        contender_count: the number of these keys.
+        locks: the contenders of each lock as sorted pairs of token and key, by the lock's `NAME/`.
+        contender_count: the number of contenders of all locks.
         queue_keys: the number of keys in each part of all queues, such as `ready`.
         taken_bytes: the part of `data_bytes` for the keys and leases of taken items.
     """
@@ -170,16 +236,21 @@ class Coordination(KeyValueStore):
         if new.lease and (lock := lock_of(new)):
             insort(self.locks.setdefault(lock, []), (new.create_revision, new.key))
             self.contender_count += 1
+        # Only the creation and the deletion of a key change the counts.
         if not (old and new.version) and (match := _QUEUE_KEY.match(new.key)):
             self.queue_keys[match[1]] += 1 if new.version else -1
         if new.lease or (old and old.lease):
             self.taken_bytes += _taken_size(new) - _taken_size(old)
 
     def _grant_own(self, ttl: float, request: bytes = b"") -> int:
+        """Create a lease for the key that the next revision writes, and return its id."""
         lease_id = _LEASE_IDS[self._next_revision()]
+        # A client of etcd can choose any id, so this one can be in use. With 0, `_grant` finds
+        # another.
         return self._grant(ttl, 0 if lease_id in self.leases else lease_id, request).id
 
     def _first(self, prefix: bytes) -> StoredKey | None:
+        """Return the lowest key that begins with `prefix`, or None."""
         span = self._span(prefix, prefix_end(prefix))
         return self.values[self.sorted_keys[span.start]] if span.start < span.stop else None
 
@@ -195,9 +266,11 @@ class Coordination(KeyValueStore):
         return [self.renew(lease_id).id for lease_id in lease_ids if lease_id in self.leases]
 
     def release(self, lease_id: int, outcome: BlockEnd, delay: float) -> bool:
-        """Remove a contender, or end a job. Return False if its key was already deleted.
+        """End the lease of a contender or a job. Return False if its key was already deleted.
 
-        A failed job is repeated after `delay` seconds.
+        Args:
+            outcome: decides what happens to the item of a job. It has no effect on a lock.
+            delay: seconds until the item of a failed job is ready again.
         """
         _check_seconds(delay)
         if (lease := self.leases.get(lease_id)) is None:
@@ -210,11 +283,16 @@ class Coordination(KeyValueStore):
         return had_key
 
     def withdraw(self, request: bytes) -> bool:
-        """Undo the `request_lock` or `take` with this name. Return False if it has no lease."""
+        """Undo the `request_lock` or `take` with the name `request`.
+
+        A client calls this if it has not received the id of its lease. Return False if there is
+        nothing to undo: the request has not run, has found no item, or its key is already deleted.
+        """
         lease = self.leases.by_request.get(request)
         return lease is not None and self.release(lease.id, "unused", 0)
 
     def revoke(self, lease_id: int) -> int:
+        """Delete a lease and its keys, also for `expire`. A job with this lease has failed."""
         self.release(self._lease(lease_id).id, "failed", 0)
         return self.revision
 
@@ -223,18 +301,26 @@ class Coordination(KeyValueStore):
     def request_lock(
         self, name: str, ttl: float, count: int, value: bytes, request: bytes = b""
     ) -> LockPosition:
-        """Add a contender with a new lease."""
+        """Add a contender with a new lease of `ttl` seconds, and return its position.
+
+        Args:
+            count: the number of contenders that can hold the lock at a time.
+            value: the value of the key, which names the client.
+            request: a name for `withdraw`.
+        """
         validate_put(Put(key := lock_key(name, _LEASE_IDS.start), value))
         self._check_request(ttl, request)
         self._check_space(LEASE_BYTES + stored_size(StoredKey(key, value, lease=_LEASE_IDS.start)))
         lease_id = self._grant_own(ttl, request)
         key = lock_key(name, lease_id)
-        self.delete(DeleteRange(key))  # an existing key would have an old token
+        # A client of etcd may have created this key. A put would keep its old `create_revision` as
+        # the token, and the new contender would pass the waiters.
+        self.delete(DeleteRange(key))
         self._put(Put(key, value, lease_id), self._next_revision())
         return self._position_of(name, self.values[key], count)
 
     def lock_position(self, name: str, token: int, count: int) -> LockPosition | None:
-        """Return None if the contender with `token` was deleted."""
+        """Return the position of the contender with `token`, or None if its key was deleted."""
         order = self._order_of(name)
         index = bisect_left(order, (token, b""))
         if index == len(order) or order[index][0] != token:
@@ -248,17 +334,23 @@ class Coordination(KeyValueStore):
         order = self._order_of(name)
         count = max(count, 1)
         index = bisect_left(order, (own.create_revision, own.key))
+        # The first `count` contenders hold the lock. A waiter cannot become one of them while all
+        # of the `count` contenders directly before it exist. So it watches only their keys.
         nearest = [key for _, key in order[index - count : index]] if index >= count else []
         blockers = (min(nearest), max(nearest) + b"\0") if nearest else None
         return LockPosition(self.revision, own, blockers)
 
     def contenders(self, name: str, limit: int | None = None) -> KeyPage:
-        """Return the holders and the waiters in their order."""
+        """Return the holders and then the waiters of a lock, at most `limit` of them."""
         kvs = (self.values[key] for _, key in self._order_of(name)[:limit])
         return KeyPage(self.revision, [*ResultSize(RESULT_BYTES).collect(kvs)])
 
     def lock_page(self, lock: bytes, position: int) -> list[Contender]:
-        """Return some contenders of all locks, after the one at `position` in `lock`."""
+        """Return the next page of the contenders of all locks, sorted by lock and position.
+
+        `lock` and `position` are those of the last contender of the previous page. An empty result
+        is the end.
+        """
         page = list[Contender]()
         size = 0
         for name in heapq.nsmallest(_PAGE_KEYS + 1, filter(lock.__le__, self.locks)):
@@ -278,7 +370,14 @@ class Coordination(KeyValueStore):
     def write_item(
         self, key: bytes, value: bytes | None, ttl: float | Literal["keep"], if_version: int | None
     ) -> int:
-        """Set a key, or delete it with None. Return the revision, or 0 if nothing was changed."""
+        """Set a key of a map. Return the store's revision, or 0 if nothing was changed.
+
+        Args:
+            value: None deletes the key.
+            ttl: seconds until the key expires; 0 for never. "keep" keeps its current lease.
+            if_version: write only if this is the key's `mod_revision`, which is 0 for a missing
+                key. None writes in any case.
+        """
         validate_put(Put(key, value or b""))
         old = self.values.get(key, StoredKey(key))
         if if_version not in (None, old.mod_revision) or (value is None and not old.version):
@@ -287,11 +386,17 @@ class Coordination(KeyValueStore):
             self.delete(DeleteRange(key))
         else:
             self._set_item(old, value, ttl)
+        # Each write with a TTL creates a lease. The previous lease would use the quota until its
+        # end.
         if old.lease in _LEASE_IDS and not self.leases[old.lease].keys:
             self.revoke(old.lease)
         return self.revision
 
     def _set_item(self, old: StoredKey, value: bytes, ttl: float | Literal["keep"]) -> None:
+        """Check the quota, and write the key.
+
+        The old lease of the key counts as freed if `write_item` revokes it afterwards.
+        """
         growth = 0
         lease_id = old.lease
         if ttl != "keep":
@@ -305,7 +410,10 @@ class Coordination(KeyValueStore):
         self._put(Put(old.key, value, lease_id), self._next_revision())
 
     def page(self, key: bytes, end: bytes, revision: int) -> KeyPage:
-        """Return the beginning of a range. Unlike with `range`, the work and size are limited."""
+        """Return the beginning of a range at `revision`, or at the current revision for 0.
+
+        Unlike `range`, this accepts a range of any size, because the caller reads it in pages.
+        """
         validate_key(key)
         self._check_revision(revision)
         revision = revision or self.revision
@@ -314,6 +422,8 @@ class Coordination(KeyValueStore):
         span = self._span(key, end)
         stop = span.start + _PAGE_KEYS
         next_key = self.sorted_keys[stop] if stop < span.stop else b""
+        # Read only up to `next_key`, to limit the work. At an old revision, this part can have more
+        # keys than now, so the loop also counts them.
         request = Range(key, next_key or end, _PAGE_KEYS + 1, revision)
         for kv in self._range(request, ResultSize(math.inf)).kvs:
             if size > _PAGE_BYTES or len(kvs) == _PAGE_KEYS:
@@ -325,19 +435,24 @@ class Coordination(KeyValueStore):
     # -- queues -----------------------------------------------------------------------------
 
     def queue_page(self, key: bytes, limit: int | None = None) -> tuple[list[QueueLengths], bytes]:
-        """Return up to `limit` queues from `key` on, and the next key or no bytes.
+        """Return the lengths of up to `limit` queues, from the key `key` on.
 
-        It examines no item. It also works during a command on another thread, but less exactly.
+        The second result is the `key` of the next page, or b"" at the end. The lengths come from
+        binary searches, so the time does not depend on the number of items. The metrics call this
+        while another thread runs a command. It does not fail then, but can be inexact.
         """
         queues = list[QueueLengths]()
         size = 0
         for _ in range(min(limit or _PAGE_KEYS, _PAGE_KEYS)):
             start = bisect_left(self.sorted_keys, key)
+            # A slice raises no IndexError, even if the other thread has just shortened the list.
             first = b"".join(self.sorted_keys[start : start + 1])
             if not first.startswith(b"queues/"):
                 return queues, b""
             name, slash, _rest = first.removeprefix(b"queues/").partition(b"/")
             prefix = b"queues/%s/" % name
+            # Continue after this queue. A key without a second "/" belongs to no queue, and is
+            # skipped.
             key = prefix_end(prefix) if slash else first + b"\0"
             name = name.replace(b"%2F", b"/").replace(b"%25", b"%")
             lengths = QueueLengths.of(name, partial(self._count, prefix))
@@ -348,11 +463,15 @@ class Coordination(KeyValueStore):
         return queues, key
 
     def _count(self, queue: bytes, part: bytes) -> int:
+        """Return the number of keys in a part of the queue with the prefix `queue`."""
         span = self._span(prefix := queue + part + b"/", prefix_end(prefix))
         return int(span.stop - span.start)
 
     def enqueue(self, name: str, value: bytes, key: str, delay: float) -> bool:
-        """Return False if the queue already has an item with `key`."""
+        """Add an item that is ready after `delay` seconds.
+
+        Return False without a change if `key` is not empty and the queue has an item with this key.
+        """
         queue = prefix_of("queues", name)
         marker = queue + b"keys/" + key.encode()
         validate_put(Put(marker, value))
@@ -372,12 +491,20 @@ class Coordination(KeyValueStore):
         return True
 
     def take(self, name: str, ttl: float, max_attempts: int, request: bytes = b"") -> Delivery:
-        """Give the oldest ready item a new lease, and return it."""
+        """Give the oldest ready item a new lease of `ttl` seconds, and return it.
+
+        Args:
+            max_attempts: the item becomes a dead letter when it has failed this number of times.
+            request: a name for `withdraw`.
+        """
         self._check_request(ttl, request)
         queue = prefix_of("queues", name)
         if self.taken_bytes > _TAKEN_RESERVE and (ready := self._first(queue + b"ready/")):
             self._check_space(LEASE_BYTES + stored_size(ready._replace(lease=1)))
+        # Delayed items that are due, and the items of expired jobs, can be taken without waiting
+        # for the leader's next `expire`.
         self.expire()
+        # The loop deletes keys in ready/ whose item a client of etcd has deleted.
         while ready := self._first(queue + b"ready/"):
             item_id = ready.key.removeprefix(queue + b"ready/")
             revision = self._next_revision()
@@ -391,6 +518,10 @@ class Coordination(KeyValueStore):
         return Delivery(self.revision)
 
     def _end_job(self, taken: StoredKey, outcome: BlockEnd, delay: float) -> None:
+        """Delete the item of an ended job, make it a dead letter, or return it to its queue.
+
+        `taken` is the job's key in taken/. The caller has already deleted it.
+        """
         queue, item_id = _TAKEN.findall(taken.key)[0]
         if not (item := self.values.get(queue + b"items/" + item_id)):
             return
@@ -410,7 +541,7 @@ class Coordination(KeyValueStore):
         self._put(Put(ready, attempts.encode()), revision)
 
     def expire(self) -> bool:
-        """Also make some delayed items ready."""
+        """Revoke some due leases, and make some due items ready. Return True if more can be due."""
         has_more = super().expire()
         for _ in range(EXPIRY_STEPS):
             timer = self._first(_TIMERS)
@@ -437,15 +568,17 @@ def _check_seconds(seconds: float, minimum: float = 0) -> None:
 
 
 def _delayed(target: bytes, seconds: float, now: float) -> bytes:
-    """Return the key that becomes `target` at `seconds` after `now`."""
+    """Return the key of a timer that becomes `target` in `seconds`. For 0, return `target`."""
     due = math.ceil((now + seconds) / _MICROSECOND)
     return b"%s%019d/%s" % (_TIMERS, due, target) if seconds else target
 
 
 def _seconds_until(timer: StoredKey, now: float) -> float:
+    """Return the seconds until a timer is due. An invalid key is due, so `expire` deletes it."""
     match = _TIMER.fullmatch(timer.key)
     return int(match[1]) * _MICROSECOND - now if match else 0
 
 
 def _taken_size(kv: StoredKey | None) -> int:
+    """Return the bytes with which `kv` counts for `Coordination.taken_bytes`."""
     return LEASE_BYTES + stored_size(kv) if kv and kv.lease and _TAKEN.match(kv.key) else 0

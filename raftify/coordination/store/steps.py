@@ -1,7 +1,16 @@
 """Work in short steps, and the steps that turn the keys of a range into its result.
 
+A read of 50,000 keys must not block the state machine's thread or the event loop. So its work is a
+generator of the type `Steps`, which yields after a few hundred items. The etcd API runs the
+generator with pauses. Commands and small reads run the same generator at once, with `finish`.
+
 A `StoredKey` and a `KeyEvent` are immutable. So a read takes references to them at one revision,
 and its steps can run while the store changes. See decision 45.
+
+`range_result` undoes the events after the requested revision, sorts the keys, and applies the
+bounds and the limit. Example: the store is at revision 9, and a read wants revision 7. Revision 8
+has created "b", and revision 9 has deleted "c". The result omits "b", and takes "c" from the
+previous value in the event of revision 9.
 """
 
 from __future__ import annotations
@@ -19,8 +28,9 @@ T = TypeVar("T")
 #: A generator that yields after each step, and returns a result.
 Steps: TypeAlias = Generator[None, None, T]
 
-#: The items of one step. A comparison of two values can take as long as a hundred of numbers.
+#: The number of items in one step.
 _STEP_ITEMS: Final = 256
+#: The same for a sort by value. Values can be large, so their comparison can be much slower.
 _STEP_VALUES: Final = 16
 
 
@@ -35,6 +45,7 @@ def finish(steps: Steps[T]) -> T:
 
 
 def finished(result: T) -> Steps[T]:
+    """Return steps that do no work and have this result."""
     yield from ()
     return result
 
@@ -52,7 +63,11 @@ def _sort(
     *,
     reverse: bool = False,
 ) -> Steps[Iterable[T]]:
-    """Return the items in the order of `sorted`. The iteration does a part of the work."""
+    """Sort in steps, and return the items in the order of `sorted`.
+
+    Each step sorts `count` items. These runs are merged while the caller iterates over the result,
+    so the caller must iterate in steps, too.
+    """
     runs = []
     for batch in batches(items, count):
         runs.append(sorted(batch, key=key, reverse=reverse))
@@ -61,6 +76,7 @@ def _sort(
 
 
 def sorted_names(names: Iterable[bytes], size: ResultSize) -> Steps[tuple[bytes, ...]]:
+    """Sort the names of keys in steps, and count them in `size`. Raises ResultTooLarge."""
     found = list[bytes]()
     for batch in batches((yield from _sort(names))):
         for name in batch:
@@ -81,11 +97,14 @@ def range_result(
 
     Args:
         current: the revision of the store, and the number of keys in the range at that revision.
-        kvs: these keys in their order.
-        later: the events of all keys after the requested revision.
+        kvs: these keys, sorted by name. The caller can omit keys that the limit would remove.
+        later: the events of all keys after the requested revision, oldest first.
+        size: counts and limits the result.
     """
     revision = current.revision
     total = current.total
+    # The keys that have changed since the requested revision, as they were then. None means that
+    # the key did not exist. The loop goes backwards, so the oldest event of a key decides.
     old = dict[bytes, StoredKey | None]()
     for events in batches(reversed(later)) if later else ():
         for new, previous in events:
