@@ -105,7 +105,8 @@ class RaftNode(Generic[Machine_co]):
         executors: Executors | None = None,
         cluster: ClusterSettings | None = None,
     ) -> None:
-        self.config, self.storage = config, storage
+        self.config = config
+        self.storage = storage
         self.state_machine = state_machine
         self.random = random
         self.logger = line_logger(logger)
@@ -124,7 +125,8 @@ class RaftNode(Generic[Machine_co]):
         self._quit_before_run = False
         #: At a clean stop, the task of the applier. It outlasts the other tasks.
         self._applying: asyncio.Task[None] | None = None
-        self._stop, self._finished = asyncio.Event(), asyncio.Event()
+        self._stop = asyncio.Event()
+        self._finished = asyncio.Event()
         forbid_after_fork(self, NodeStopped(f"{self.state.label} is not available: {FORK_HINT}"))
 
     # -- the parts --------------------------------------------------------------------------
@@ -134,7 +136,8 @@ class RaftNode(Generic[Machine_co]):
         if identity is None:
             raise ConfigError("the storage was not initialized")
         state = NodeState(identity, address, self.storage.membership(), cluster.name)
-        state.state_machine, state.peer_address = self.state_machine, cluster.peer_address
+        state.state_machine = self.state_machine
+        state.peer_address = cluster.peer_address
         state.initial_role = InitialRole.LEARNER if self.config.learner else InitialRole.VOTER
         state.program_version = self.state_machine.program_version
         return state

@@ -204,7 +204,8 @@ class Applier:
 
     async def _rebuild(self) -> None:
         """Build the state at `applied` again from the latest snapshot and the log."""
-        runner, snapshot = self._runner, self._storage.latest_snapshot()
+        runner = self._runner
+        snapshot = self._storage.latest_snapshot()
         damage = self._condition.damage
         self._logger.error("this node builds its state again; check the disk: %s", damage)
         index = snapshot.metadata.index

@@ -53,7 +53,9 @@ class PersistentState:
 
     async def open(self) -> Checkpoint | None:
         """Continue with the stored state and return its checkpoint, or reset the state machine."""
-        machine, runner, logger = self._runner.persistent, self._runner, self._context.logger
+        machine = self._runner.persistent
+        runner = self._runner
+        logger = self._context.logger
         if machine is None:
             return None
         data = await runner.call("read_checkpoint", machine.read_checkpoint) or b""
@@ -75,7 +77,8 @@ class PersistentState:
         return None
 
     def _mismatch(self, checkpoint: Checkpoint) -> str:
-        storage, index = self._storage, checkpoint.applied
+        storage = self._storage
+        index = checkpoint.applied
         if checkpoint.owner != self._owner():
             return "the stored state belongs to another log"
         if index < storage.latest_snapshot().metadata.index:
@@ -89,7 +92,8 @@ class PersistentState:
         return ""
 
     def _owner(self) -> bytes:
-        identity, uid = self._storage.identity(), self._storage.membership().cluster_uid
+        identity = self._storage.identity()
+        uid = self._storage.membership().cluster_uid
         ids = identity and (identity.cluster_id, identity.node_id, identity.store_id, uid)
         return blake2b(repr(ids).encode(), digest_size=16).digest()
 
@@ -98,7 +102,8 @@ class PersistentState:
     ) -> None:
         index = checkpoint.applied
         await self._runner.restore_only_sessions(BytesIO(sessions))
-        self._is_open, machine.entry_index = True, index
+        self._is_open = True
+        machine.entry_index = index
         await self._runner.call("resume", machine.resume)
         self._context.raw.resume_applied(index)
         self._applier.resume(index)

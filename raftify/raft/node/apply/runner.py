@@ -210,7 +210,8 @@ class StateMachineRunner:
                 index=last_index,
                 operation="applied_index",
             )
-        self.stored_index, self.has_own_files = index, True
+        self.stored_index = index
+        self.has_own_files = True
 
     async def call(self, name: str, method: Callable[[], T]) -> T:
         """Call a method of the state machine on its thread. Raises StateMachineError."""
@@ -229,7 +230,9 @@ class StateMachineRunner:
 
     def _set_call(self, name: str, query: bytes | None = None) -> None:
         call = StateMachineCall(self.state_machine, name, asyncio.get_running_loop().time())
-        self._call, call.query, call.task = call, query, asyncio.current_task()
+        self._call = call
+        call.query = query
+        call.task = asyncio.current_task()
 
     def _run(
         self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
@@ -252,8 +255,10 @@ class StateMachineRunner:
         machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
         loop = asyncio.get_running_loop()
         start = loop.time()
-        yield_at, end = start + _LOOP_SHARE_SECONDS, start + _BATCH_SECONDS
-        results, size = list[bytes](), 0
+        yield_at = start + _LOOP_SHARE_SECONDS
+        end = start + _BATCH_SECONDS
+        results = list[bytes]()
+        size = 0
         for index, payload in enumerate(payloads, first_index):
             if payload is None:
                 results.append(b"")
@@ -290,7 +295,8 @@ class StateMachineRunner:
         if self.persistent is not None:
             apply = partial(self._with_space, apply)
         end = clock() + _BATCH_SECONDS
-        results, size = list[bytes](), 0
+        results = list[bytes]()
+        size = 0
         for index, payload in enumerate(payloads, first_index):
             if payload is None:
                 results.append(b"")

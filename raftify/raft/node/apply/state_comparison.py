@@ -91,7 +91,8 @@ class StateComparison:
         It is also needed without new entries: a member may have been restarted with a wrong state.
         The digest of a single member serves to check its replay.
         """
-        state, now = self._state, asyncio.get_running_loop().time()
+        state = self._state
+        now = asyncio.get_running_loop().time()
         interval = max(self._interval, _PAUSE_FACTOR * self._runner.digest_seconds)
         self._next_time = min(self._next_time, now + interval)
         if not (state.is_leader and self._interval and self._runner.has_digest) or self._running:
@@ -283,7 +284,8 @@ class StateComparison:
 
     async def _last_agreed_state(self) -> CorrectState | None:
         """Return the last digest of a majority among the entries that the state lacks."""
-        storage, last = self._storage, None
+        storage = self._storage
+        last = None
         start = max(self._state.applied, self._runner.stored_index)
         commit = storage.initial_state().hard_state.commit
         async for entries in read_log(storage, start, storage.last_index()):

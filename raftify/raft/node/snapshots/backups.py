@@ -49,7 +49,8 @@ class _Transfer:
         self.id = secrets.token_hex(16)
         self.chunks: asyncio.Queue[BackupChunk | RaftifyError] = asyncio.Queue()
         self.hash = sha256()
-        self.sent_bytes = self.total_bytes = 0
+        self.sent_bytes = 0
+        self.total_bytes = 0
         self._chunk_bytes = chunk_bytes
 
     async def write(self, data: bytes) -> None:
@@ -178,7 +179,8 @@ class BackupSource:
             del self._transfers[transfer.id]
 
     async def _send_log(self, transfer: _Transfer, header: BackupHeader) -> None:
-        storage, positions = self._storage, self._snapshots.backup_positions
+        storage = self._storage
+        positions = self._snapshots.backup_positions
         last, last_term = header.last_index, storage.term(header.last_index)
         index = positions[transfer.id] = header.snapshot_index
         try:

@@ -81,7 +81,8 @@ class SnapshotManager:
         self._corrupted: Snapshot | None = None
         self._sizes = AppliedSizes(context.config.snapshot_keep_bytes)
         #: Total size of the applied entries when the latest snapshot, and the current one, began.
-        self._bytes_before_snapshot = self._bytes_at_snapshot = 0
+        self._bytes_before_snapshot = 0
+        self._bytes_at_snapshot = 0
         self._last_snapshot_time = 0.0
         self._retry_time = 0.0
         self._closed_error: Callable[[], RaftifyError] | None = None
@@ -155,7 +156,8 @@ class SnapshotManager:
             self._wake.set()
 
     def _is_due(self) -> bool:
-        config, applied = self._config, self._state.applied
+        config = self._config
+        applied = self._state.applied
         snapshot = self._storage.latest_snapshot()
         latest = snapshot.metadata.index
         if self._state.membership.index > applied or not self._runner.condition.may_snapshot:
@@ -180,7 +182,8 @@ class SnapshotManager:
 
     def _frees_space(self, latest: int) -> bool:
         """Return True if space is short, and a new snapshot would free most of the log."""
-        config, applied = self._config, self._state.applied
+        config = self._config
+        applied = self._state.applied
         return (
             self._quota.needs_compaction
             and any((config.snapshot_entries, config.snapshot_bytes, config.snapshot_interval))
@@ -197,7 +200,8 @@ class SnapshotManager:
 
     def _is_needed_now(self) -> bool:
         """Return True if a caller or a follower waits for a new snapshot."""
-        snapshot, applied = self._storage.latest_snapshot(), self._state.applied
+        snapshot = self._storage.latest_snapshot()
+        applied = self._state.applied
         latest = snapshot.metadata.index
         return (
             bool(self._requests)
@@ -320,7 +324,8 @@ class SnapshotManager:
             await asyncio.shield(self._writer.run(abort_all, sinks))
         # A start reads no entry up to the snapshot, so the stored membership must contain them.
         # Its write can wait behind a slow one, and `_save` would then overtake it.
-        state, needed = self._state, memberships[0].index
+        state = self._state
+        needed = memberships[0].index
         await state.wait_forever_until(lambda: state.durable_membership.index >= needed)
         saved = await self._save(snapshot, latest, needed)
         if saved is not None and self._latencies.is_on:
@@ -481,7 +486,8 @@ def open_archive(config: Config, storage: StableStorage) -> LogArchive:
     identity = storage.identity()
     if identity is None:
         raise StorageError("the log was not initialized, so it cannot be archived")
-    path, max_bytes = Path(config.compacted_log_dir), config.compacted_log_size_threshold
+    path = Path(config.compacted_log_dir)
+    max_bytes = config.compacted_log_size_threshold
     try:
         return LogArchive(storage.archive_folder(path), identity, max_bytes)
     except StorageIdentityMismatch:

@@ -67,7 +67,8 @@ class StopSnapshot:
             StateMachineError: the state machine cannot restore it.
             StateDiverged: the restored state has another digest than the state at the stop.
         """
-        files, latest = self._files, self._storage.latest_snapshot()
+        files = self._files
+        latest = self._storage.latest_snapshot()
         if files is None:
             return False
         found = await self._context.executors.writer.run(self._open, files)
@@ -109,11 +110,13 @@ class StopSnapshot:
 
     def _open(self, files: RestartFiles) -> tuple[SnapshotMetadata, bytes, BinaryIO] | None:
         """Open the stop snapshot, or delete it if it is obsolete or damaged."""
-        storage, found = self._storage, files.stop_snapshot()
+        storage = self._storage
+        found = files.stop_snapshot()
         if found is None:
             return None
         index, term, digest = found
-        latest, commit = storage.latest_snapshot(), storage.initial_state().hard_state.commit
+        latest = storage.latest_snapshot()
+        commit = storage.initial_state().hard_state.commit
         is_of_this_log = latest.metadata.index < index <= commit and storage.term(index) == term
         if is_of_this_log and not self._runner.has_own_files:
             try:
@@ -155,7 +158,8 @@ class StopSnapshot:
         Args:
             applying: the task of the applier, which still runs. The caller cancels it afterwards.
         """
-        config, condition = self._context.config, self._runner.condition
+        config = self._context.config
+        condition = self._runner.condition
         deadline = Deadline(config.shutdown_timeout)
         self._runner.is_stopping.set()
         applying.add_done_callback(lambda _: self._state.notify())
@@ -201,13 +205,15 @@ class StopSnapshot:
         )  # fmt: skip
 
     async def _write(self, files: RestartFiles) -> None:
-        executors, sinks = self._context.executors, list[SnapshotSink]()
+        executors = self._context.executors
+        sinks = list[SnapshotSink]()
         try:
             await executors.writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
             metadata = await self._runner.snapshot(self._metadata, sinks[0])
             if metadata is None:
                 return
-            index, digest = metadata.index, b""
+            index = metadata.index
+            digest = b""
             if self._state.applied == index and not self._applier.is_behind:
                 digest = await self._comparison.compute(index)
             await executors.storage.run(self._save_commit_index, index)

@@ -61,7 +61,8 @@ class SnapshotTurns:
         #: This node waits for its turn, or takes a snapshot that may be long.
         self.is_busy = False
         self._holder = 0
-        self._turn_end = self._held_until = 0.0
+        self._turn_end = 0.0
+        self._held_until = 0.0
         #: When each member has last asked, in the order in which they began to ask.
         self._waiting: dict[int, float] = {}
 
@@ -70,7 +71,8 @@ class SnapshotTurns:
     def answer(self, node_id: int, pause: float | None) -> bool:
         """Handle a request of member `node_id`; see `NodeApi.snapshot_turn`."""
         if pause is not None:
-            self._reported_pause, self._last_finished = pause, node_id
+            self._reported_pause = pause
+            self._last_finished = node_id
             if self._holder == node_id:
                 self._held_until = 0.0
             return False
@@ -97,7 +99,8 @@ class SnapshotTurns:
         if is_new or now < min(self._held_until, self._turn_end) or not is_first:
             return False
         del self._waiting[node_id]
-        self._holder, self._turn_end = node_id, now + self._max_turn
+        self._holder = node_id
+        self._turn_end = now + self._max_turn
         self._held_until = now + _TURN_SECONDS
         return True
 
@@ -138,7 +141,8 @@ class SnapshotTurns:
         return _SHORT * self._election_timeout
 
     async def _wait_for_turn(self, *, is_urgent: bool) -> None:
-        state, loop = self._state, asyncio.get_running_loop()
+        state = self._state
+        loop = asyncio.get_running_loop()
         others_first_until = loop.time() + (0 if is_urgent else self._election_timeout)
         # Transfer only once: a member with an invalid state would transfer the leadership back.
         may_transfer = True
