@@ -1,4 +1,15 @@
-"""The classes that a user implements: the replicated state machine, and its log entries."""
+"""The classes that a user implements: the replicated state machine, and its log entries.
+
+Each of the three base classes for a state machine extends the previous one:
+
+- `AbstractStateMachine` converts its whole state to and from one `bytes` object.
+- `StreamingStateMachine` writes its snapshots to a file in parts, and can do that while entries
+  are being applied. It suits a large state.
+- `PersistentStateMachine` also keeps the state itself in files, and continues with them after a
+  clean stop.
+
+`AbstractLogEntry` is optional, because a proposal can also be plain bytes.
+"""
 
 from __future__ import annotations
 
@@ -72,7 +83,8 @@ class AbstractStateMachine(ABC):
     `apply`, `query`, `snapshot` and `restore` are never called at the same time. Each of them can
     be a plain `def` or an `async def`. A plain `def` runs on a thread of the state machine, so a
     slow call does not delay heartbeats. An `async def` runs on the event loop and must not block,
-    because that loop sends the heartbeats. It costs less per entry; see `is_short_entry`, too.
+    because that loop sends the heartbeats. An `async def` costs less per entry, because it needs no
+    thread switch. `is_short_entry` gives a plain `def` the same advantage.
     """
 
     #: The log index of the entry that `apply` receives, or of the state that `restore` receives.
@@ -81,9 +93,10 @@ class AbstractStateMachine(ABC):
     #: The leader's wall clock when it appended the latest entry of a `Session`, in seconds since
     #: the Unix epoch. It is equal on all members and never goes back. Use it for timestamps only.
     entry_time: float = 0.0
-    #: The seconds that leaders have measured until then. This clock is never fast.
+    #: The seconds that the leaders have measured up to that entry, with their monotonic clocks.
+    #: This value can advance more slowly than real time, but never faster. Use it for timeouts.
     entry_elapsed: float = 0.0
-    #: How often the data was recovered or restored into a new cluster until then.
+    #: How often the data was recovered or restored into a new cluster, up to that entry.
     entry_recoveries: int = 0
     #: True if the leader's own program proposed the entry that `apply` receives, with
     #: `Leadership.append`. Clients cannot do this.
@@ -97,7 +110,8 @@ class AbstractStateMachine(ABC):
     #: `[Problem.of_program("cache", "the cache is full")]`. Each needs a different name. To change
     #: them, assign another sequence, because the node reads it on another thread.
     problems: Sequence[Problem] = ()
-    #: Numbers for `NodeReport.counts`, by name. They must not be negative. Assign them likewise.
+    #: Numbers for `NodeReport.counts`, by name. They must not be negative. To change them, assign
+    #: another mapping, because the node reads it on another thread.
     reported_counts: Mapping[str, int] = MappingProxyType({})
 
     @abstractmethod
@@ -108,8 +122,9 @@ class AbstractStateMachine(ABC):
     def snapshot(self) -> bytes | Awaitable[bytes]:
         """Return the complete state as bytes. The node writes them to a snapshot file.
 
-        No entry is applied meanwhile. The members take turns, and a leader first transfers its
-        leadership, so the cluster continues. `StreamingStateMachine` avoids the pause.
+        No entry is applied meanwhile. If this pause is long, the members take their snapshots one
+        after another, and a leader first transfers its leadership, so the cluster continues.
+        `StreamingStateMachine` avoids the pause.
         """
 
     @abstractmethod
@@ -175,8 +190,8 @@ class AbstractStateMachine(ABC):
     def decode(cls, data: bytes) -> Self:
         """Return a state machine with the state that `encode` converted to `data`.
 
-        This method is optional. The default calls `restore` on a new instance. Write it if
-        `restore` changes files, because tools call it beside the running node.
+        This method is optional. The default calls `restore` on a new instance. Override it if
+        `restore` changes files, because tools call `decode` while the node is using those files.
 
         Raises:
             ConfigError: the default cannot work. `__init__` needs arguments, the state is on a
@@ -257,10 +272,10 @@ class PersistentStateMachine(StreamingStateMachine):
     All methods are plain functions, and run on the state machine's thread.
     """
 
-    #: The current size of the state on the disk. The state machine keeps it up to date.
+    #: The current size of the state on the disk, in bytes. The state machine keeps it up to date.
     size_bytes: int = 0
     #: Why the state is wrong, or "". Any thread can set it. The node also sets it if the digest
-    #: differs from that of the other members, and it clears it when the state is correct again.
+    #: differs from that of the majority. The node clears it when it has built the state again.
     damage: str = ""
     #: The message of the StorageFull after which the node waits for space, or "". The node sets it.
     lack_of_space: str = ""
@@ -294,13 +309,14 @@ class PersistentStateMachine(StreamingStateMachine):
         """Fix the current state in a short time, and return a function that computes its digest.
 
         This method is optional, and replaces `digest`. The function runs on another thread while
-        `apply` continues. The longer it takes, the more rarely the members compare their digests. A
-        member that differs from the majority installs the leader's snapshot.
+        `apply` continues. The longer the function takes, the more rarely the members compare their
+        digests. A member that differs from the majority installs the leader's snapshot.
         """
         raise NotImplementedError(f"{type(self).__name__} has no start_digest method")
 
 
 def _write_to(buffer: BytesIO, machine: StreamingStateMachine) -> bytes:
+    """Run both steps of `write_snapshot` with `buffer` as the file, and return its content."""
     finish = machine.write_snapshot(buffer)
     if finish is not None:
         finish()
@@ -308,6 +324,8 @@ def _write_to(buffer: BytesIO, machine: StreamingStateMachine) -> bytes:
 
 
 class _LimitedBuffer(BytesIO):
+    """A buffer that raises ConfigError before it exceeds `_MAX_ENCODED_BYTES`."""
+
     def __init__(self, kind: type) -> None:
         super().__init__()
         self._kind = kind
@@ -327,9 +345,17 @@ def has_default_encode(machine: AbstractStateMachine) -> bool:
 def _call_now(
     call: Callable[[], object], machine: AbstractStateMachine, method: str, called: str
 ) -> object:
-    """Return the result of `call`, which calls the method `called` for the default of `method`.
+    """Return the result of `call`. If that is a coroutine, run it without an event loop.
 
-    Most coroutines of a state machine never wait, so they can run without an event loop.
+    The defaults of `encode` and `decode` are plain functions, but use `snapshot` and `restore`,
+    which can be coroutines. Most such coroutines never wait, so one step completes them.
+
+    Args:
+        method: the name of the default that makes the call, for error messages.
+        called: the name of the user's method that `call` runs, for error messages.
+
+    Raises:
+        ConfigError: the coroutine waits, or the two methods call each other.
     """
     cannot_wait = f"cannot wait for the coroutine `{called}`"
     try:
@@ -343,6 +369,7 @@ def _call_now(
     except RecursionError as error:
         raise _must_write(type(machine), method, f"and `{called}` call each other") from error
     except RuntimeError as error:
+        # asyncio has no separate exception class for a call without a running event loop.
         if "event loop" not in str(error):
             raise
         raise _must_write(type(machine), method, cannot_wait) from error

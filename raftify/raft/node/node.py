@@ -1,4 +1,32 @@
-"""RaftNode: the runtime of one node."""
+"""RaftNode: the runtime of one node. It creates the parts, runs them, and stops them in order.
+
+A node has many parts with tasks, threads and files. If one task failed unnoticed, the node would
+stay a member without doing its work. If the parts stopped in the wrong order, callers would wait
+forever, or a thread would use a closed storage. So this class owns the whole lifetime:
+
+1. The constructor creates and connects all parts. It starts no task.
+2. STARTING: `load_state` gives the state machine its state. Only then does the node open its port.
+3. RUNNING: the tasks of the core, the log writer, the applier, the snapshots and others run. A
+   ticker calls the `on_tick` methods of the parts.
+4. The node stops after `quit`, when the cluster has rejected it, or when one of these tasks fails.
+   It fails all pending requests, ends the tasks and the transport, and closes the state machine,
+   the threads and the storage.
+
+Example: the program calls `quit` on the leader. The node transfers its leadership, and finishes the
+queued writes to its log. It fails the pending requests with NodeStopped, and stops its transport.
+The applier finishes the committed entries, and the node takes its stop snapshot. Then it closes the
+storage, and `run` returns. If `apply` raises instead, the node omits the transfer, the queued
+writes and the snapshot, and `run` raises the StateMachineError.
+
+The `_on_...` methods pass the events of one part to the other parts that need them.
+
+Invariants:
+
+- A node runs at most once.
+- The shutdown is completed also if `run` is cancelled, and no request stays pending after it.
+- The storage is closed only after the threads have ended. If a thread does not end within
+  `Config.shutdown_timeout`, the storage stays open.
+"""
 
 from __future__ import annotations
 
@@ -78,9 +106,11 @@ from raftify.raft.storage.interface import StableStorage, WriteBatch
 from raftify.raft.transport.interface import RemoteNode, Transport
 from raftify.raft.wire.report import NodeReport, RunningState
 
-#: Id of the core until the node has one. It sends no messages before.
+#: The id in the core until the cluster has given this node an id. The core sends no messages
+#: before that.
 _ANY_ID: Final = 1
-#: Seconds between two calls of `ClusterFinder.on_tick`. Its time limits do not depend on ticks.
+#: Seconds between two calls of `ClusterFinder.on_tick`. The finder has a separate ticker, because
+#: its time limits do not depend on `Config.tick_interval`.
 _FINDER_INTERVAL: Final = 0.1
 #: Seconds between two checks of the log directory. Each makes two system calls.
 _DIRECTORY_CHECK_INTERVAL: Final = 2.0
@@ -120,12 +150,17 @@ class RaftNode(Generic[Machine_co]):
         self._create_cluster_parts(cluster)
         self._create_status_parts()
         self._create_services()
+        #: The report from just before the storage was closed. `inspect` returns it afterwards.
         self._last_report: NodeReport | None = None
+        #: The error with which the cluster has rejected this node permanently. `run` raises it.
         self._rejection: RaftifyError | None = None
         self._quit_before_run = False
-        #: At a clean stop, the task of the applier. It outlasts the other tasks.
+        #: The applier's task during a clean stop, otherwise None. It continues after the other
+        #: tasks have ended, to apply the committed entries before the stop snapshot.
         self._applying: asyncio.Task[None] | None = None
+        #: Set when the node must stop.
         self._stop = asyncio.Event()
+        #: Set when the shutdown has ended.
         self._finished = asyncio.Event()
         forbid_after_fork(self, NodeStopped(f"{self.state.label} is not available: {FORK_HINT}"))
 
@@ -165,6 +200,8 @@ class RaftNode(Generic[Machine_co]):
             logger=self.logger,
             wall_clock=self._wall_clock,
         )
+
+    # The simulation overrides the next three methods, for its clocks and to observe the core.
 
     def _wall_clock(self) -> float:
         return time.time()
@@ -261,6 +298,7 @@ class RaftNode(Generic[Machine_co]):
         self._raft_loop.on_probe = self._probes.receive
 
     def _can_serve(self) -> bool:
+        """Return False while this node would soon give up a leadership that it received."""
         is_leaving = self.state.is_quitting or self.state.pending_leave_calls
         is_hindered = is_leaving or self._turns.is_busy or self.quota.problem()
         return self._runner.condition.may_lead and not is_hindered
@@ -409,7 +447,10 @@ class RaftNode(Generic[Machine_co]):
         return self.state.removal_confirmed
 
     async def _start(self) -> None:
-        """Restore the latest snapshot, and start the transport. `quit` interrupts it."""
+        """Run `_restore_and_listen` until it ends, or until `quit` interrupts it.
+
+        The health monitor runs meanwhile, so that it can report a state machine that is stuck.
+        """
         name = f"raftify-{self.state.node_id}"
         start = asyncio.create_task(self._restore_and_listen(), name=f"{name}-start")
         stop = asyncio.create_task(self._stop.wait(), name=f"{name}-stop")
@@ -424,7 +465,7 @@ class RaftNode(Generic[Machine_co]):
             await self._cancel(start, stop, health)
 
     async def _restore_and_listen(self) -> None:
-        """Start the state machine and the transport. Campaign if no other node could lead."""
+        """Load the state and start the transport. Campaign if this node need not wait for that."""
         await load_state(
             self.context,
             runner=self._runner,
@@ -491,6 +532,8 @@ class RaftNode(Generic[Machine_co]):
             )
             self._raise_failure(done - {stop})
             await self._finish_writes(tasks["storage"])
+            # The stop is clean if the log is complete on the disk. A removed node never starts
+            # again, so it needs no stop snapshot.
             if tasks["storage"].done() and not self.state.removal_confirmed:
                 self._applying = tasks.pop("applier")
         except BaseException as error:
@@ -498,12 +541,13 @@ class RaftNode(Generic[Machine_co]):
                 self.state.failure = error
             raise
         finally:
-            # Before the tasks are cancelled: without the ticker, the deadlines of pending requests
-            # would not expire.
+            # Fail the requests first. Cancelling the tasks can take long, and without the ticker
+            # the deadlines of pending requests would not expire meanwhile.
             self._reject_pending()
             await self._cancel(*tasks.values(), stop)
 
     def _raise_failure(self, done: Iterable[asyncio.Task[Any]]) -> None:
+        """Raise the exception of a task in `done`, or the rejection by the cluster, if any."""
         for task in done:
             task.result()  # raises the exception that the task failed with
         if self._rejection is not None:
@@ -564,13 +608,14 @@ class RaftNode(Generic[Machine_co]):
         await self.context.transport.stop(grace=0.5)
 
     async def _close_storage(self) -> None:
+        """Make the last writes, end the threads, and close the storage if they have ended."""
         timeout = self.config.shutdown_timeout
         if self.state.removal_confirmed:
             await self._record_removal(timeout)
         if (write := self.storage.final_write()) is not None:
             self.context.executors.storage.run(write)  # the next step waits for it
         if not await self.context.executors.close(timeout=timeout, logger=self.logger):
-            return
+            return  # a thread is still running, and may use the storage
         self._last_report = self.inspect()
         try:
             self.storage.close()
@@ -621,6 +666,7 @@ class RaftNode(Generic[Machine_co]):
             # A waiting `leave` call returns before the node stops.
             self.state.removal_confirmed = True
             self.state.notify()
+        # A removal that the program has requested with `leave` is no failure.
         if not (self.state.pending_leave_calls and isinstance(error, NodeRemoved)):
             self._rejection = error
         self._stop.set()
@@ -633,8 +679,9 @@ async def run_ticker(
 ) -> None:
     """Call each of `calls` every `interval` seconds, until cancelled.
 
-    Ticks that were missed while the process was paused are skipped. Repeated together, they could
-    exceed an election timeout at once. `on_delay` gets the seconds by which each tick is late.
+    Ticks that were missed while the process was paused are skipped. If they all ran afterwards,
+    an election timeout could pass before the node has read the heartbeats that wait for it.
+    `on_delay` gets the seconds by which each tick is late.
     """
     loop = asyncio.get_running_loop()
     due = loop.time() + interval

@@ -1,1 +1,10 @@
-"""Calls the user's state machine: committed entries, restored snapshots and reads."""
+"""Calls the user's state machine: committed entries, restored snapshots and reads.
+
+applier.py            decides which entries or which snapshot the state machine receives next
+runner.py             makes each call of the state machine, one at a time
+condition.py          knows whether the state may be read, saved or used by a leader
+state_comparison.py   compares the digests of the members, and reacts to a difference
+persistence.py        opens and closes the files of a `PersistentStateMachine`
+reads.py              lets concurrent reads share one read index
+queries.py            answers a batch of queries with the `query` method of the state machine
+"""

@@ -1,4 +1,32 @@
-"""Applier: applies committed entries to the state machine, at the state machine's own speed."""
+"""Applier: applies committed entries to the state machine, at the state machine's own speed.
+
+A state machine can be slower than the log. If `RaftLoop` waited for it, heartbeats would stop. If
+all committed entries waited in memory, that memory would have no limit. So `RaftLoop` only sets the
+index up to which entries may be applied, and the applier's task follows in batches (decision 3).
+It takes the entries from a limited queue in memory, or reads them from the log.
+
+Example: entries up to 6 are applied, and `RaftLoop` calls `advance_to(9)`. Entry 8 is a command to
+compare the states. The applier passes 7 and 8 to the runner, calls `on_applied`, and waits for
+`on_command(8, ...)`. Only then does it apply entry 9. The state machine itself receives neither
+such commands, nor membership changes, nor the empty entries of new leaders.
+
+The applier also replaces the state:
+
+- When the node receives a snapshot, `pause_for_snapshot` stops the entries, because the snapshot
+  is about to replace the log. `restore` follows when the snapshot is durable.
+- When a persistent state machine reports damage, the applier resets it, restores the latest
+  snapshot, and applies the log again up to `applied`. Callers receive no results of this rebuild.
+- At the start, before `run`, `load_state` uses the applier to restore a snapshot or to continue
+  with stored data, and to replay the log for the comparison.
+
+Invariants:
+
+- Entries are applied in log order, and only up to the index of `advance_to`. Each entry is in the
+  state exactly once.
+- No entry is skipped. If the state machine raises, `run` raises and the node stops. Only if a
+  persistent state machine reports damage, the node continues: it repeats the batch after a rebuild.
+- No batch begins while a received snapshot with a higher index waits to be restored.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +62,8 @@ EMPTY_PROPOSAL: Final = b"\x00"
 _BATCH_BYTES: Final = 1 << 20
 #: Maximum number of entries that wait in memory. The applier reads the others from the log.
 _MAX_QUEUED_ENTRIES = 1 << 16
-#: The same for batches, which limits the bytes: see `RaftConfig.max_committed_size_per_ready`.
+#: Maximum number of batches that wait in memory. This limits their bytes, because
+#: `RaftConfig.max_committed_size_per_ready` limits the size of one batch.
 _MAX_QUEUED_BATCHES: Final = 16
 #: Seconds until entries that the storage is still fetching are read again.
 FETCH_RETRY_INTERVAL: Final = 0.05
@@ -47,12 +76,9 @@ _OPEN_RETRY_INTERVAL: Final = 1.0
 class Applier:
     """Applies each committed entry once, in log order, and restores received snapshots.
 
-    RaftLoop only sets the index up to which entries may be applied. The applier reads the entries
-    from the log, where the storage caches recent ones. So a slow state machine does not delay
-    heartbeats, and the memory for waiting entries is limited (decision 3).
-
-    `on_applied(entries, results)` is called after each batch, `on_restored(snapshot)` after each
-    restore.
+    Args:
+        on_applied: is called after each batch, with its entries and their results.
+        on_restored: is called when a snapshot or stored data has set `applied`.
     """
 
     def __init__(
@@ -75,20 +101,24 @@ class Applier:
         self._target = INVALID_INDEX
         #: No entry is applied until the state has reached this index by a restore.
         self._pending_snapshot_index = INVALID_INDEX
+        #: A received snapshot that is durable, and is restored next.
         self._snapshot: Snapshot | None = None
         self._wake = asyncio.Event()
+        #: Consecutive batches of committed entries, and the number of entries in them.
         self._queued: deque[list[Entry]] = deque()
         self._queued_count = 0
-        #: Commands that follow, with their indexes.
+        #: The committed commands of `StateComparison` with their indexes, in log order.
         self._commands: deque[tuple[int, StateCommand]] = deque()
         #: The last entry of the batch that is being applied.
         self._busy_until = INVALID_INDEX
+        #: The last entry that is applied, or that a restored snapshot covers.
         self.applied = INVALID_INDEX
 
     def enqueue(self, entries: list[Entry]) -> None:
         """Offer committed entries that are in memory, to avoid reading them from the log.
 
-        They are ignored if too many are queued already, or if they do not follow the queued ones.
+        If the queue is full, or the entries would leave a gap in it, they are not queued. The
+        applier then reads them from the log.
         """
         first, count = entries[0].index, len(entries)
         if self._queued:
@@ -157,17 +187,20 @@ class Applier:
         self._finish_restore(snapshot)
 
     def resume(self, index: int) -> None:
-        """Continue after `index`, whose state a `PersistentStateMachine` has kept, before `run`."""
+        """Continue after `index`, because a `PersistentStateMachine` has kept that state.
+
+        Call it before `run`.
+        """
         latest = self._storage.latest_snapshot()
         metadata = replace(latest.metadata, index=index, term=self._storage.term(index))
         self._finish_restore(Snapshot(latest.data, metadata))
 
     def wake(self) -> None:
-        """Check whether the state is damaged."""
+        """Let `run` look for work. Damage causes no other event, because any thread can set it."""
         self._wake.set()
 
     async def restore_file(self, snapshot: Snapshot, file: BinaryIO) -> None:
-        """Replace the state by that of `snapshot`, which is in `file`."""
+        """Restore the stop snapshot in `file`, before `run`. `snapshot` has its index and term."""
         await self._runner.restore(snapshot.metadata.index, file)
         self._finish_restore(snapshot)
 
@@ -200,6 +233,7 @@ class Applier:
                     await self._restore(snapshot, is_received=True)
 
     def _can_apply(self) -> bool:
+        """Return True if entries wait, or a rebuild is needed that no snapshot makes useless."""
         return self.is_behind or (bool(self._condition.damage) and not self.expects_snapshot)
 
     async def _rebuild(self) -> None:
@@ -220,11 +254,14 @@ class Applier:
                     results = await runner.apply(index + 1, [*map(state_machine_payload, entries)])
                     index, entries = index + len(results), entries[len(results) :]
         except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
-            await asyncio.sleep(FETCH_RETRY_INTERVAL)  # usually, there is a newer snapshot
+            # Usually a newer snapshot has replaced this snapshot or these entries. The damage
+            # remains, so `run` begins the rebuild again.
+            await asyncio.sleep(FETCH_RETRY_INTERVAL)
         else:
             self._condition.end_rebuild()
 
     async def _apply_batch(self) -> None:
+        """Apply the next entries. A batch ends at the next command, which is then handled."""
         low = self.applied + 1
         try:
             entries = self._take_queued(low) or self._storage.entries(
@@ -244,6 +281,7 @@ class Applier:
             self._put_back(entries[command[0] + 1 - low :])
             entries = entries[: command[0] + 1 - low]
         self._busy_until = entries[-1].index
+        # Optimized: an ordinary entry needs no call of `state_machine_payload`.
         payloads = [
             state_machine_payload(entry)
             if entry.entry_type or entry.context
@@ -255,7 +293,7 @@ class Applier:
             results = await self._runner.apply(low, payloads)
         except StateMachineError as error:
             if self._condition.damage and isinstance(error.__cause__, StorageCorrupted):
-                return  # the rebuild ends before this batch
+                return  # `run` rebuilds the state up to `applied`, and then repeats this batch
             raise StateMachineError(
                 f"{error}. This entry of term {entries[error.index - low].term} is committed and "
                 "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "
@@ -265,7 +303,7 @@ class Applier:
             ) from error.__cause__
         if start is not None:
             self._latencies.apply.observe_since(start)
-        if len(results) < len(entries):
+        if len(results) < len(entries):  # the runner ends a slow or large batch early
             entries, rest = entries[: len(results)], entries[len(results) :]
             self._put_back(rest)
         self.applied = entries[-1].index
@@ -274,7 +312,10 @@ class Applier:
             await self._on_command(*command)
 
     def _next_command(self, low: int) -> tuple[int, StateCommand] | None:
-        """Return the first command from index `low` on. A snapshot can have replaced others."""
+        """Return the first command from index `low` on, and drop the earlier commands.
+
+        Those were handled already, or the state has passed them by a snapshot or at the start.
+        """
         while self._commands and self._commands[0][0] < low:
             self._commands.popleft()
         return self._commands[0] if self._commands else None
@@ -297,6 +338,11 @@ class Applier:
         return None
 
     async def _restore(self, snapshot: Snapshot, *, is_received: bool) -> None:
+        """Replace the state by a snapshot of the storage. A snapshot without a file has no state.
+
+        Args:
+            is_received: the leader has just sent the snapshot, so it repairs a wrong state.
+        """
         index = snapshot.metadata.index
         if SnapshotDescriptor.decode(snapshot.data).file_id:
             try:
@@ -324,6 +370,8 @@ class Applier:
             await asyncio.sleep(_OPEN_RETRY_INTERVAL)
 
     def _finish_restore(self, snapshot: Snapshot) -> None:
+        """Continue after the index of `snapshot`, and call `on_restored`."""
+        # The pause of the snapshot's writer is an estimate until this node has measured a pause.
         pause_ms = SnapshotDescriptor.decode(snapshot.data).pause_ms
         if self._runner.snapshot_pause is None and pause_ms:
             self._runner.snapshot_pause = pause_ms / 1000
@@ -342,7 +390,7 @@ async def read_log(storage: StableStorage, after: int, last: int) -> AsyncIterat
             continue
         yield entries
         after = entries[-1].index
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # a long log must not block the event loop
 
 
 def agreed_state(entry: Entry) -> CorrectState | None:

@@ -1,4 +1,34 @@
-"""StateCondition: knows whether the state of the state machine can be trusted."""
+"""StateCondition: knows whether the state of the state machine can be trusted (decision 23).
+
+A state can be unusable for several reasons. Its digest can differ from that of the other members.
+The files of a persistent state machine can be damaged, or their disk can be full. An `apply` can
+have been interrupted. Many parts of the node must then refuse their work. So the parts report each
+such event to this one object by a named transition, and ask it `may_read`, `may_snapshot` and
+`may_lead`.
+
+The comparisons give the state a `Verdict`, which changes only in these ways:
+
+    TRUSTED               -> UNCHECKED               `begin_check`, when the node starts
+    UNCHECKED             -> TRUSTED                 `pass_check`
+    TRUSTED               -> DIFFERS_FROM_LEADER     `differ_from_leader`
+    DIFFERS_FROM_LEADER   -> TRUSTED                 `trust_as_leader`
+    any verdict           -> DIFFERS_FROM_MAJORITY   `differ_from_majority`
+    any verdict           -> TRUSTED                 `replace_by_leader_snapshot`
+
+Damage, a lack of space and an unfinished change are recorded beside the verdict.
+
+Example: node 2 begins a snapshot at index 7. While the file is being written, node 2 learns that
+its digest differs from the leader's. Its queries now wait. The leader's snapshot arrives and is
+restored, so the verdict is TRUSTED again, and the queries continue. When the file of index 7 is
+complete, `may_save_snapshot` is False, because that file contains the state from before the repair.
+
+Invariants:
+
+- Each `may_` question is False unless the verdict is TRUSTED and the state has no damage.
+- A rebuild from the node's own snapshot and log ends damage, but does not change the verdict.
+- A change that was interrupted makes `check_intact` raise, and prevents a checkpoint.
+- After `close`, no query waits for a verdict.
+"""
 
 from __future__ import annotations
 
@@ -25,14 +55,15 @@ class Verdict(Enum):
 
 
 class StateCondition:
-    """The only place that changes the condition of the state. It does no I/O.
+    """The condition of one node's state, with its transitions and questions. It does no I/O.
 
-    The event loop makes all transitions, except the two for disk space. Any thread can ask the
-    questions.
+    The event loop makes all transitions, except the two for disk space. Any thread can read the
+    properties. A transition that the current verdict does not allow raises InvariantViolation.
     """
 
     def __init__(self, persistent: PersistentStateMachine | None) -> None:
-        #: Stores `damage` and `lack_of_space`, because its own code uses them, too.
+        #: The state machine stores `damage` and `lack_of_space`, because its code reads them, too.
+        #: It also sets `damage` itself, on any thread.
         self._persistent = persistent
         self._verdict = Verdict.TRUSTED
         self._divergence: StateDiverged | None = None
@@ -51,7 +82,7 @@ class StateCondition:
 
     @property
     def may_read(self) -> bool:
-        """True if a query may see the state as soon as no other call of the state machine runs."""
+        """True if a read may see the state as soon as no other call of the state machine runs."""
         return not (self.holds_reads or self.damage)
 
     @property
@@ -183,7 +214,7 @@ class StateCondition:
         """Record that entries are being applied.
 
         If an exception or a cancellation prevents `end_apply`, the state matches no log index. A
-        snapshot of it would cause entries to be applied twice, so `check_intact` raises from then.
+        snapshot of it would cause entries to be applied twice, so `check_intact` then raises.
         """
         self._is_incomplete = True
 

@@ -1,4 +1,25 @@
-"""PersistentState: opens, watches and closes the files of a `PersistentStateMachine`."""
+"""PersistentState: opens, watches and closes the files of a `PersistentStateMachine`.
+
+Such a state machine writes its files without syncs, so after a crash they can contain any mixture
+of old and new pages. But building a large state from the snapshot and the log takes long. So a
+clean stop syncs the files and stores a checkpoint: the position of the state in the log, and the
+sessions. The next start continues with the files only if the checkpoint matches its log.
+
+Example: node 2 stops cleanly after entry 7 of term 3. At the next start, the checkpoint names this
+node's store, the log has entry 7 with term 3, and the latest snapshot is not newer. So the state
+machine deletes the checkpoint and opens its files, and the node continues with entry 8. If node 2
+now crashes, the next start finds no checkpoint. It resets the state machine, and `load_state`
+restores the latest snapshot.
+
+While the node runs, each tick checks for damage and for a lack of disk space. The tick wakes the
+applier, which rebuilds a damaged state, and a leader tries to transfer its leadership.
+
+Invariants:
+
+- A checkpoint is written only for a complete and trusted state (`StateCondition.may_checkpoint`).
+- Files without a matching checkpoint are never opened.
+- An error or a timeout in `close` is only logged, because the log still has all data.
+"""
 
 from __future__ import annotations
 
@@ -16,6 +37,7 @@ from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.state_machine import PersistentStateMachine
 
+#: The fields of `Checkpoint`.
 _CHECKPOINT: Final = Struct("<16sQQQQ")
 
 
@@ -24,16 +46,18 @@ class Checkpoint(NamedTuple):
 
     #: A hash of the ids of the cluster, the node and the store. The store id is secret.
     owner: bytes
+    #: The index and the term of the last entry in the state.
     applied: int
     term: int
-    #: The entries up to `applied` are not read again, so the stored membership must contain them.
+    #: The index of the membership at the stop. The stored membership must be at least as new,
+    #: because the next start does not read the membership changes up to `applied` again.
     membership_index: int
-    #: The size of the entries since the latest snapshot.
+    #: The bytes of the entries since the latest snapshot. They count towards the next snapshot.
     log_bytes: int
 
 
 class PersistentState:
-    """Does nothing for other state machines."""
+    """Manages the files of a `PersistentStateMachine`. For other state machines it does nothing."""
 
     def __init__(
         self,
@@ -48,11 +72,16 @@ class PersistentState:
         self._runner = runner
         self._applier = applier
         self._transfer = transfer
+        #: `resume` or `reset` was called, so the state machine needs a call of `close`.
         self._is_open = False
+        #: The latest attempt to transfer the leadership. Only one attempt runs at a time.
         self._transferring: asyncio.Task[None] | None = None
 
     async def open(self) -> Checkpoint | None:
-        """Continue with the stored state and return its checkpoint, or reset the state machine."""
+        """Continue with the stored state, and return its checkpoint.
+
+        If the stored state cannot be used, reset the state machine and return None.
+        """
         machine = self._runner.persistent
         runner = self._runner
         logger = self._context.logger
@@ -77,6 +106,7 @@ class PersistentState:
         return None
 
     def _mismatch(self, checkpoint: Checkpoint) -> str:
+        """Return why `checkpoint` does not match this node's log, or "" if it matches."""
         storage = self._storage
         index = checkpoint.applied
         if checkpoint.owner != self._owner():
@@ -92,6 +122,7 @@ class PersistentState:
         return ""
 
     def _owner(self) -> bytes:
+        """Return the `Checkpoint.owner` of this node."""
         identity = self._storage.identity()
         uid = self._storage.membership().cluster_uid
         ids = identity and (identity.cluster_id, identity.node_id, identity.store_id, uid)
@@ -100,6 +131,7 @@ class PersistentState:
     async def _resume(
         self, machine: PersistentStateMachine, checkpoint: Checkpoint, sessions: bytes
     ) -> None:
+        """Open the files, and let the core and the applier continue after `checkpoint`."""
         index = checkpoint.applied
         await self._runner.restore_only_sessions(BytesIO(sessions))
         self._is_open = True

@@ -1,4 +1,34 @@
-"""StateMachineRunner: calls the user's state machine, on its thread or on the event loop."""
+"""StateMachineRunner: calls the user's state machine, on its thread or on the event loop.
+
+The user's methods are not thread-safe, and they can be slow, block or raise. The applier, the
+snapshots, the comparisons and the queries all need them, and heartbeats must continue meanwhile.
+So each call goes through this class, which holds one lock during the call. Plain functions run on
+the state machine's thread. Coroutine functions run on the event loop, and so do the entries of a
+small batch that the state machine declares as short.
+
+Example: the applier passes the entries 7 to 500, and a query arrives. After 20 ms, `apply` has
+reached entry 90, and returns the results so far. The query gets the lock, and sees the state at
+index 90. The applier then passes the entries from 91 on.
+
+The runner also adds the parts that the user's code does not see:
+
+- It passes the entries of sessions through the `SessionTable`, so that a repeated request gets its
+  stored result and is not applied again. It stores that table at the beginning of each snapshot.
+- It omits the entries that a state machine with `applied_index` has stored already.
+- It repeats a call of a persistent state machine while the disk is full.
+- It converts exceptions. RejectEntry in `apply` becomes the result of that entry. Other exceptions
+  in `apply`, `restore` and `snapshot` become StateMachineError, and those in reads QueryFailed.
+
+Invariants:
+
+- The calls of the state machine never overlap. If the caller of a read or a snapshot is cancelled,
+  the lock is held until the thread has returned. Only the functions that `write_snapshot` and
+  `start_digest` return run beside other calls, on the snapshot thread.
+- `condition` learns of the beginning and the end of each change. After an interrupted change, reads
+  and snapshots raise NodeStopped.
+- A query waits while the state is unchecked or wrong. A digest does not wait, because the
+  comparison needs it.
+"""
 
 from __future__ import annotations
 
@@ -53,35 +83,33 @@ _WRITE_BYTES: Final = 1 << 20
 #: `apply` returns the results so far after this many seconds. The callers that wait for the first
 #: entries, and the shutdown of the node, then do not have to wait for the rest of the batch.
 _BATCH_SECONDS: Final = 0.02
-#: It also returns after results of this size, because an entry can be much smaller than its result.
+#: `apply` also returns when the results have this many bytes. The size of a batch does not limit
+#: their memory, because an entry can be much smaller than its result.
 _RESULT_BYTES: Final = 1 << 20
 #: Seconds after which coroutines and short entries yield to the event loop.
 _LOOP_SHARE_SECONDS: Final = 0.002
-#: A larger batch is applied on the thread, also if its entries are short: the switch costs little
-#: for each of them.
+#: A batch with more entries is applied on the thread, also if its entries are short. Many entries
+#: then share the cost of one thread switch.
 _MAX_SHORT_ENTRIES: Final = 32
 #: Seconds after which `query_some` starts no further query.
 _QUERY_SECONDS: Final = 0.002
-#: Seconds until a call is repeated after StorageFull. A call that takes long is repeated later.
+#: Minimum seconds until a call is repeated after StorageFull. If the failed call took longer, the
+#: pause is as long as that call.
 _SPACE_RETRY_SECONDS: Final = 0.2
 #: The reads that a comparison needs to reach a verdict. All other reads wait for that verdict.
 _DIGEST_OPERATIONS: Final = ("digest", "start_digest")
 
 
 class StateMachineRunner:
-    """The only caller of the user's state machine. Its calls never overlap.
-
-    Coroutine functions and short entries run on the event loop, all other calls on the state
-    machine's thread. Exceptions in `apply`, `snapshot` and `restore` become StateMachineError,
-    except RejectEntry in `apply`.
-    """
+    """The only caller of the user's state machine, except for the last call, `close`."""
 
     def __init__(self, state_machine: AbstractStateMachine, executors: Executors) -> None:
         self.state_machine = state_machine
+        #: The same object if it is a `PersistentStateMachine`, otherwise None.
         self.persistent = (
             state_machine if isinstance(state_machine, PersistentStateMachine) else None
         )
-        #: Ends the wait for disk space.
+        #: The node sets this event when it stops. The thread then no longer waits for disk space.
         self.is_stopping = Event()
         #: Seconds for which the latest snapshot stopped `apply`, and that it took in total. None if
         #: they are not known.
@@ -89,8 +117,8 @@ class StateMachineRunner:
         self.snapshot_seconds: float | None = None
         #: Seconds that the last digest of a `PersistentStateMachine` took.
         self.digest_seconds = 0.0
-        #: The last entry in the state that a persistent state machine has loaded. Until the node
-        #: has reached it again, the state is newer than `NodeState.applied`.
+        #: The result of `applied_index` at the start, or 0. Until the applier has reached this
+        #: entry again, the state is newer than `NodeState.applied`. A restore resets it.
         self.stored_index = 0
         #: The state machine keeps its state on a disk: it is `persistent`, or has `applied_index`.
         self.has_own_files = self.persistent is not None
@@ -101,15 +129,15 @@ class StateMachineRunner:
         self._worker = executors.machine
         self._writer = executors.writer
         self._lock = asyncio.Lock()
-        #: The call that holds the lock.
+        #: The call that holds the lock, or the previous call while the lock is free.
         self._call = StateMachineCall(state_machine)
         self._apply_is_async = inspect.iscoroutinefunction(state_machine.apply)
-        # A persistent state machine can wait for disk space.
+        # A persistent state machine can wait for disk space, so it never runs on the event loop.
         self._has_short_entries = (
             self.persistent is None
             and type(state_machine).is_short_entry is not AbstractStateMachine.is_short_entry
         )
-        #: Seconds that short entries have taken since their last pause.
+        #: Seconds that short entries have taken since `apply` last yielded to the event loop.
         self._short_seconds = 0.0
 
     # -- changes of the state ---------------------------------------------------------------
@@ -117,9 +145,15 @@ class StateMachineRunner:
     async def apply(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
         """Apply consecutive entries; return their results.
 
-        If it takes long or the results are large, only the first entries are applied, and the list
-        is shorter. None stands for an entry that the state machine does not receive; its result is
-        empty.
+        The call can apply only the first entries, for example if they take long or have large
+        results. The list is shorter then, and the caller passes the other entries again.
+
+        Args:
+            payloads: the data of the entries from `first_index` on. None stands for an entry that
+                the state machine does not receive. Its result is empty.
+
+        Raises:
+            StateMachineError: the state machine raised an exception other than RejectEntry.
         """
         if self._short_seconds > _LOOP_SHARE_SECONDS:  # a backlog would otherwise delay heartbeats
             self._short_seconds = 0.0
@@ -154,6 +188,7 @@ class StateMachineRunner:
         return results
 
     def _is_short(self, index: int, payload: bytes) -> bool:
+        """Call `is_short_entry` with the data that `apply` would receive: without the header."""
         data = payload[REQUEST.size :] if payload.startswith(SESSION_PREFIX) else payload
         try:
             return self.state_machine.is_short_entry(data)
@@ -185,11 +220,14 @@ class StateMachineRunner:
         return rest
 
     async def restore_only_sessions(self, file: BinaryIO) -> None:
-        """Restore the sessions for a persistent state machine, which has its own state already."""
+        """Restore the sessions for a state machine that has its state in its own files already."""
         await self._worker.run(self._read_sessions, file)
 
     async def read_applied_index(self, last_index: int) -> None:
-        """Set `stored_index`. `last_index` is the end of this node's log.
+        """Ask the state machine for `applied_index`, and set `stored_index` and `has_own_files`.
+
+        Args:
+            last_index: the last entry of this node's log.
 
         Raises:
             StateMachineError: the state contains entries that the log does not have.
@@ -226,9 +264,11 @@ class StateMachineRunner:
 
     @property
     def running(self) -> StateMachineCall | None:
+        """The call that holds the lock, or None."""
         return self._call if self._lock.locked() else None
 
     def _set_call(self, name: str, query: bytes | None = None) -> None:
+        """Record the call that has just taken the lock, for reports about a stuck call."""
         call = StateMachineCall(self.state_machine, name, asyncio.get_running_loop().time())
         self._call = call
         call.query = query
@@ -252,6 +292,7 @@ class StateMachineRunner:
     async def _apply_on_loop(
         self, first_index: int, payloads: Sequence[bytes | None]
     ) -> list[bytes]:
+        """Like `_apply_plain`, for an `apply` that is a coroutine function."""
         machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
         loop = asyncio.get_running_loop()
         start = loop.time()
@@ -289,6 +330,7 @@ class StateMachineRunner:
         return results
 
     def _apply_plain(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        """Apply entries with a plain `apply`, until the time or the result bytes reach a limit."""
         # `loop.time` of uvloop must not be called from another thread.
         clock = self._worker.clock
         machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
@@ -303,7 +345,7 @@ class StateMachineRunner:
                 continue
             machine.entry_index = index
             data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
-            if data is None:
+            if data is None:  # the sessions answer it, for example because it is a repetition
                 results.append(sessions.result)
                 continue
             try:
@@ -313,13 +355,14 @@ class StateMachineRunner:
             except Exception as error:
                 raise self._failure("apply", index, error) from error
             results.append(result if type(result) is bytes else self._checked(result, index))
-            if data is not payload:
+            if data is not payload:  # the entry had a session header
                 sessions.finish(results[-1])
             if clock() > end or (size := size + len(results[-1])) > _RESULT_BYTES:
                 break
         return results
 
     def _checked(self, result: object, index: int) -> bytes:
+        """Convert a result of `apply` whose type is not exactly `bytes`, or raise."""
         if isinstance(result, bytes):
             return result
         if result is None:
@@ -346,7 +389,7 @@ class StateMachineRunner:
                 return result
 
     def _read_snapshot(self, machine: StreamingStateMachine, file: BinaryIO) -> None:
-        file.seek(0)  # the call can be a repetition
+        file.seek(0)  # `_with_space` repeats this call after StorageFull
         machine.read_snapshot(self._read_sessions(file))
 
     async def _restore(self, file: BinaryIO | None) -> None:
@@ -374,7 +417,11 @@ class StateMachineRunner:
         """Write a snapshot of the state to `sink`; return its metadata.
 
         `get_metadata` is called while no entry is being applied, so that it describes exactly this
-        state. If it returns None, no snapshot is taken.
+        state.
+
+        Returns None, and the caller must discard the sink, in these cases: `get_metadata` returned
+        None; the state is newer than that index (see `stored_index`); or the state was not trusted
+        at some time during the call.
         """
         machine, loop = self.state_machine, asyncio.get_running_loop()
         file = _SnapshotWriter(sink)
@@ -389,6 +436,7 @@ class StateMachineRunner:
                 self._set_call("snapshot")
                 self.condition.begin_snapshot()
                 start = loop.time()
+                # The thread encodes the sessions, because many would block the event loop.
                 encode = self.sessions.encode
                 file.header = await self._worker.run(encode) if len(self.sessions) else encode()
                 if isinstance(machine, StreamingStateMachine):
@@ -415,11 +463,13 @@ class StateMachineRunner:
             try:
                 yield
             except asyncio.CancelledError:
+                # The thread runs its calls in order, so this empty call ends after the running one.
                 self._worker.run(lambda: None).add_done_callback(self._on_read)
                 stack.pop_all()
                 raise
 
     async def _snapshot_bytes(self, index: int) -> bytes:
+        """Return the result of the state machine's `snapshot` method."""
         machine = self.state_machine
         data: object
         if inspect.iscoroutinefunction(machine.snapshot):
@@ -438,8 +488,10 @@ class StateMachineRunner:
             return await call
         except (StorageError, NodeStopped) as error:
             if operation == "snapshot" and isinstance(error, StorageCorrupted):
-                raise self._failure(operation, index, error) from error  # the log is intact
-            raise  # from the file of the snapshot
+                # The state machine's own files are damaged. StorageCorrupted would stop the node,
+                # although its log is intact.
+                raise self._failure(operation, index, error) from error
+            raise  # the snapshot file has raised it, so the state machine is not the cause
         except Exception as error:
             raise self._failure(operation, index, error) from error
 
@@ -447,11 +499,12 @@ class StateMachineRunner:
         return self.state_machine.name_in_errors or type(self.state_machine).__name__
 
     def _failure(self, operation: str, index: int, error: Exception) -> StateMachineError:
+        """Return the StateMachineError for an exception in the method `operation`."""
         name = self._name()
         frames = traceback.extract_tb(error.__traceback__)
         if operation == "apply" and frames and not isinstance(error, ConfigError):
             # The text of the exception often contains the entry, and clients receive this message.
-            frame = frames[:2][-1]  # that of `apply`, if it was entered
+            frame = frames[:2][-1]  # the frame of the user's `apply`, if it was entered
             detail = f"see {Path(frame.filename).name}, line {frame.lineno}"
         else:
             detail = str(error)
@@ -507,7 +560,8 @@ class StateMachineRunner:
     async def start_digest(self, machine: PersistentStateMachine) -> asyncio.Future[bytes]:
         """Like `digest`, but entries can be applied while the returned future is pending.
 
-        It raises the exceptions of the state machine. `digest_seconds` has its duration.
+        This method and the future raise the state machine's exceptions without a conversion.
+        When the future has a result, `digest_seconds` is the duration of the computation.
         """
         compute = await self._read_on_thread("start_digest", machine.start_digest)
 
@@ -547,7 +601,7 @@ class StateMachineRunner:
         return response
 
     def _response(self, operation: str, result: object) -> bytes | QueryFailed:
-        """Convert what a method has returned or raised."""
+        """Convert the result or the exception of a read to its response or to a QueryFailed."""
         if isinstance(result, bytes | bytearray | memoryview):
             return bytes(result)
         name = f"{operation} of {self._name()}"
@@ -596,6 +650,7 @@ class StateMachineRunner:
         self._set_call(operation, query)
 
     def _on_read(self, future: asyncio.Future[T]) -> None:
+        """Release the lock, because the call on the thread has returned."""
         self._lock.release()
         if not future.cancelled():
             future.exception()  # if the caller was cancelled, asyncio would log the exception
@@ -617,7 +672,8 @@ class _SnapshotWriter:
     def __init__(self, sink: SnapshotSink) -> None:
         self._sink = sink
         self._buffer = bytearray()
-        #: Precedes the state machine's data. None when it is written.
+        #: The encoded sessions, which precede the state machine's data. Empty if there are no
+        #: sessions to store. None after the header was written.
         self.header: bytes | None = b""
         self._is_stopped = False
 
@@ -638,6 +694,7 @@ class _SnapshotWriter:
         return len(data)
 
     def _write_header(self, following: bytes = b"") -> None:
+        """Write the header once. `following` is the data that comes after the buffer."""
         header, self.header = self.header, None
         size = len(SESSION_PREFIX)
         if header == b"" and (self._buffer[:size] + following[:size]).startswith(SESSION_PREFIX):

@@ -1,4 +1,36 @@
-"""StateComparison: detects members whose state machines have diverged."""
+"""StateComparison: detects members whose state machines have diverged (decision 23).
+
+Raft makes the logs equal, but not the states. An `apply` that is not deterministic, a release that
+changes `apply`, or a bad disk gives members different states without any error. So the members
+compare digests of their states at a common log index, once per `Config.state_check_interval`. A
+state machine without a digest is not compared.
+
+Example: the leader appends `CompareStates` as entry 7. Each member computes its digest directly
+after entry 7, and the leader asks for the digests. Nodes 1 and 3 answer A, and node 2 answers B.
+The leader appends `CorrectState(7, A)`. When node 2 applies that entry, it sees that its state is
+wrong. The result is in the log, so a member that is down now, and each later replay, finds it, too.
+
+The reaction of a member with another digest depends on the case:
+
+- A majority of the voters has agreed: the member creates the file `DIVERGED`, and stops with
+  StateDiverged, unless the operator has accepted the difference. A `PersistentStateMachine` does
+  not stop, because the likely cause is its disk. It waits for a leader's snapshot.
+- No majority is possible: the leader's digest counts. The member requests the leader's snapshot,
+  and continues. If missing answers could still give a majority, the next comparison decides.
+
+At the start, `check_replay` applies the log up to the last digest of a majority, and compares. A
+difference stops the node. But if `DIVERGED` exists already and there are other voters, the node
+starts and waits for a leader's snapshot. A persistent state is not compared at the start, because
+its digest reads all data. For such a state, only `DIVERGED` decides. A node that waits for a
+leader's snapshot still votes, and stops if none arrives within `Config.snapshot_timeout`.
+
+Invariants:
+
+- A digest describes the state after exactly the `CompareStates` entry. A member that has no digest
+  for that index is not judged.
+- Each difference that is not accepted goes to `StateCondition`, which stops queries and snapshots.
+- A wrong state changes no log entry and no vote, so the member keeps its log.
+"""
 
 from __future__ import annotations
 
@@ -32,7 +64,8 @@ from raftify.raft.wire.report import RunningState
 _MAX_DIGESTS: Final = 4
 #: Seconds until the leader's snapshot is requested again.
 _REQUEST_INTERVAL: Final = 1.0
-#: The interval of comparisons is at least this multiple of the time of a `start_digest`.
+#: The interval of comparisons is at least this multiple of the time that the digest of a persistent
+#: state takes. So these digests use at most about 2 % of the time.
 _PAUSE_FACTOR: Final = 50
 _CAUSES: Final = (
     "Probably `apply` or `digest` was changed in this release, or is not deterministic (clocks, "
@@ -41,16 +74,7 @@ _CAUSES: Final = (
 
 
 class StateComparison:
-    """Compares the digests of all members at a common log index; see `AbstractStateMachine.digest`.
-
-    The leader appends a `CompareStates` entry. Each member computes the digest of its state after
-    this entry, and the leader asks for it. The leader then appends a `CorrectState`, so that
-    members that are down at the moment, and each later replay, can check their state, too.
-
-    A member with another digest stops, and keeps its log. If its next start does not produce the
-    correct state either, it installs the leader's snapshot (decision 23). A
-    `PersistentStateMachine` does that at once, because the likely cause is its disk.
-    """
+    """Starts comparisons while this node leads, and checks this node's state against them."""
 
     def __init__(
         self,
@@ -78,9 +102,11 @@ class StateComparison:
         self._storage_worker = context.executors.storage
         #: Digests by the index of the comparison. They are empty if they could not be computed.
         self._digests: dict[int, bytes] = {}
+        #: When the next comparison is due, on the clock of the event loop.
         self._next_time = float("inf")
         #: The running digest of a `PersistentStateMachine`, by the index of its comparison.
         self._running: dict[int, asyncio.Future[bytes]] = {}
+        #: The end of the log at the start. Applying the entries up to it is a replay.
         self._start_index = context.storage.last_index()
 
     # -- on the leader ----------------------------------------------------------------------
@@ -88,8 +114,9 @@ class StateComparison:
     def on_tick(self) -> None:
         """Start a comparison if one is due.
 
-        It is also needed without new entries: a member may have been restarted with a wrong state.
-        The digest of a single member serves to check its replay.
+        A comparison is also needed without new entries, because a member may have been restarted
+        with a wrong state. A cluster with one member needs it, too: a later start compares its
+        replay with the digest in the log.
         """
         state = self._state
         now = asyncio.get_running_loop().time()
@@ -104,8 +131,11 @@ class StateComparison:
             )
 
     async def _compare(self) -> None:
+        """Run one comparison: append its entry, collect the digests, and publish the result."""
         index = await self._append(CompareStates())
-        if self._runner.persistent is not None:  # the others need about as long
+        if self._runner.persistent is not None:
+            # This digest can take minutes. The other members need about as long as this node, so
+            # they are asked when this node's digest is finished.
             await self.digest_at(index, timeout=self._config.snapshot_timeout)
             self._next_time = float("inf")  # the next tick starts the interval
         peers = self._state.membership.peers
@@ -115,6 +145,8 @@ class StateComparison:
             await self._report(index, digests)
 
     async def _append(self, command: StateCommand) -> int:
+        """Append `command` to the log, and return its index without waiting for the commit."""
+
         def propose(future: asyncio.Future[int], _deadline: float) -> None:
             _, index = self._raw.propose_batch([Entry(context=encode_command(command))])
             future.set_result(index)
@@ -132,6 +164,11 @@ class StateComparison:
             return b""
 
     async def _report(self, index: int, digests: Mapping[int, bytes]) -> None:
+        """Choose the correct digest, log any difference, and append the result if there is one.
+
+        Args:
+            digests: the digests at `index` by node id, of the members that have sent one.
+        """
         voters = self._state.membership.conf_state.voters
         counts = {
             digest: sum(digests.get(voter) == digest for voter in voters)
@@ -140,6 +177,7 @@ class StateComparison:
         correct = max(counts, key=lambda digest: counts[digest])
         has_majority = 2 * counts[correct] > len(voters)
         missing = [voter for voter in voters if voter not in digests]
+        # Without a majority, the result is final only if the missing voters could not create one.
         is_decided = has_majority or 2 * (counts[correct] + len(missing)) <= len(voters)
         if not has_majority:
             correct = digests.get(self._state.node_id, b"")
@@ -164,6 +202,7 @@ class StateComparison:
                 result,
                 "Check their disks" if is_persistent else _CAUSES,
             )
+        # An agreed digest is appended also if all members have it, because a replay needs it.
         if has_majority or (correct and is_decided and differing):
             await self._append(CorrectState(index, correct, install_snapshot=not has_majority))
 
@@ -219,15 +258,21 @@ class StateComparison:
             raise self._error(command.index)
 
     def _remember(self, index: int, digest: bytes) -> None:
+        """Store this node's digest at `index`, and wake the callers of `digest_at`."""
         self._digests[index] = digest
         if len(self._digests) > _MAX_DIGESTS:
             del self._digests[min(self._digests)]
         self._state.notify()
 
     async def _start_digest(self, machine: PersistentStateMachine, index: int) -> None:
-        """Begin a digest. It reads the whole state, so a replay of the log computes none."""
+        """Begin the digest of a persistent state, which finishes on the snapshot thread.
+
+        Such a digest reads the whole state. So the node computes none while it replays old entries,
+        and none while the previous digest is still running.
+        """
 
         def on_done(future: asyncio.Future[bytes]) -> None:
+            # `on_restored` has removed the index if a snapshot has replaced the state meanwhile.
             is_valid = self._running.pop(index, None) is not None and not future.cancelled()
             error = None if future.cancelled() else future.exception()
             if error is not None and self._state.running is RunningState.RUNNING:
@@ -283,7 +328,10 @@ class StateComparison:
         condition.pass_check()
 
     async def _last_agreed_state(self) -> CorrectState | None:
-        """Return the last digest of a majority among the entries that the state lacks."""
+        """Return the last digest of a majority among the entries that the state lacks.
+
+        The compared index must be committed, because the replay may apply only committed entries.
+        """
         storage = self._storage
         last = None
         start = max(self._state.applied, self._runner.stored_index)
@@ -295,7 +343,10 @@ class StateComparison:
         return last
 
     async def _differs(self, agreed: CorrectState) -> bool:
-        """Replay up to `agreed`. Without a digest to compare, an earlier difference remains."""
+        """Apply the log up to the index of `agreed`, and return True if the digest differs there.
+
+        If this node cannot compute its digest at that index, the file `DIVERGED` decides.
+        """
         own = b""
         if agreed.index >= self._state.applied:
             await self._applier.replay(agreed.index)
@@ -304,7 +355,8 @@ class StateComparison:
 
     def is_accepted(self, index: int) -> bool:
         """Return True if the operator has accepted a difference at `index`, and log that."""
-        # An index after the end of the log would also accept future differences.
+        # A setting beyond the end of the log has no effect, because it would also accept future
+        # differences.
         until = self._config.accept_state_difference_until
         if is_accepted := index <= until <= self._storage.last_index():
             self._logger.warning(
@@ -315,6 +367,7 @@ class StateComparison:
         return is_accepted
 
     def _error(self, index: int) -> StateDiverged:
+        """Return the error for a difference from the majority, with the operator's choices."""
         return StateDiverged(
             f"the state of {self._state.label} at index {index} differs from the one that the "
             f"members agreed on. {_CAUSES}. The log is intact: start the previous release or a "
@@ -325,6 +378,7 @@ class StateComparison:
         )
 
     async def _set_diverged(self, *, has_diverged: bool) -> None:
+        """Create or delete the file `DIVERGED`. A failure is only logged."""
         if self._files is not None and has_diverged != self._condition.has_diverged_file:
             self._condition.note_diverged_file(exists=has_diverged)
             try:
@@ -364,10 +418,15 @@ class StateComparison:
                 await state.wait_until(
                     lambda: applier.has_snapshot, timeout=_REQUEST_INTERVAL, what="the snapshot"
                 )
+        # The leader's snapshot is durable, so a start after a crash would restore it, too.
         await self._set_diverged(has_diverged=False)
 
     async def _follow_leader(self) -> None:
-        """Without a majority: request the leader's snapshot until it has replaced the state."""
+        """Request the leader's snapshot until it has replaced a state that differs from it.
+
+        If this node becomes the leader first, its own state counts, because no majority has agreed
+        on another state.
+        """
         while self._condition.verdict is Verdict.DIFFERS_FROM_LEADER:
             if self._state.is_leader:
                 self._condition.trust_as_leader()

@@ -1,4 +1,27 @@
-"""BackupSource: sends the latest snapshot and the log after it as a backup file (decision 32)."""
+"""BackupSource: sends the latest snapshot and the log after it as a backup file (decision 32).
+
+A backup must not pause the state machine, and must also work on a full disk. So the node takes no
+new snapshot. It sends data that it has already: a header, the entries after its latest snapshot,
+the file of that snapshot, and a SHA-256 of all these bytes. The caller fetches one chunk with each
+request. A task prepares the next chunk only when the previous one was taken.
+
+Example: node 2 has a snapshot at index 100, and a caller begins a backup. Node 2 gets the read
+index 150 from the leader, and waits until it has applied that entry. It opens the snapshot file,
+and sends the entries 101 to 150 and then the file. If it takes a new snapshot meanwhile, the open
+file stays readable, and the compaction keeps the entries that are not sent yet, within its limits
+of bytes and disk space.
+
+A stale backup does not ask the leader, so it works without a majority. It contains this node's
+whole log, including entries that may not be committed.
+
+Invariants:
+
+- A backup that is not stale contains all writes that were acknowledged before it began. A node
+  whose state is known to be wrong refuses such a backup.
+- Entries that a replay does not need are sent without their data, because they can contain the
+  secret store ids. The membership in the header has none either.
+- At most 8 backups run at a time. A backup ends if its caller takes no chunk for 60 s.
+"""
 
 from __future__ import annotations
 
@@ -34,11 +57,12 @@ from raftify.raft.storage.history.backup_file import BackupHeader, encode_backup
 from raftify.raft.transport.connection.channel import payload_limit
 from raftify.raft.wire.records import BackupChunk, SnapshotDescriptor
 
+#: Maximum number of backups that run at a time. Each keeps a file open, and delays compaction.
 _MAX_BACKUPS: Final = 8
 #: Seconds without a request after which a backup releases its snapshot file and its entries.
 _IDLE_SECONDS: Final = 60.0
 _CHUNK_BYTES: Final = 1 << 20
-#: Limits the time for which reading the log blocks the event loop.
+#: Maximum number of entries that are read together. Reading the log blocks the event loop.
 _BATCH_ENTRIES: Final = 2048
 
 
@@ -50,10 +74,12 @@ class _Transfer:
         self.chunks: asyncio.Queue[BackupChunk | RaftifyError] = asyncio.Queue()
         self.hash = sha256()
         self.sent_bytes = 0
+        #: The size of the whole backup. It is 0 until the entries are sent, and it is known.
         self.total_bytes = 0
         self._chunk_bytes = chunk_bytes
 
     async def write(self, data: bytes) -> None:
+        """Add `data` to the backup, and wait until requests have taken all its chunks."""
         for start in range(0, len(data), self._chunk_bytes):
             part = data[start : start + self._chunk_bytes]
             self.hash.update(part)
@@ -86,7 +112,7 @@ class BackupSource:
         self._transfers: dict[str, _Transfer] = {}
 
     async def read(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
-        """See `NodeApi.backup`."""
+        """Return the next chunk of a backup. An empty id begins one; see `NodeApi.backup`."""
         deadline = Deadline(timeout)
         transfer = self._transfers.get(backup_id or await self._begin(deadline, stale=stale))
         if transfer is None:
@@ -104,6 +130,7 @@ class BackupSource:
         return item
 
     async def _begin(self, deadline: Deadline, *, stale: bool) -> str:
+        """Fix the content of a new backup, start the task that sends it, and return its id."""
         context, state, storage = self._context, self._state, self._storage
         await state.check_started()
         if storage.latest_snapshot().is_empty():
@@ -147,6 +174,8 @@ class BackupSource:
                 what="the backup",
                 repeatable=True,
             )
+            # The backup is the latest snapshot and the log up to `applied`. These must fit
+            # together, which is not the case while a received snapshot is being installed.
             await state.wait_until(
                 lambda: (
                     state.applied >= max(index, storage.latest_snapshot().metadata.index)
@@ -162,9 +191,11 @@ class BackupSource:
             ) from error
 
     async def _send(self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot) -> None:
+        """Produce all chunks of one backup. An error is passed to the caller's next request."""
         try:
             try:
-                # The open file stays readable after the next snapshot, so it is sent last.
+                # The entries are sent first, because they delay the compaction until then. The
+                # open file stays readable also after a newer snapshot has replaced it.
                 file = self._storage.open_snapshot(snapshot)
                 try:
                     await self._send_log(transfer, header)
@@ -179,6 +210,7 @@ class BackupSource:
             del self._transfers[transfer.id]
 
     async def _send_log(self, transfer: _Transfer, header: BackupHeader) -> None:
+        """Send the header and the entries. `backup_positions` tells the compaction how far."""
         storage = self._storage
         positions = self._snapshots.backup_positions
         last, last_term = header.last_index, storage.term(header.last_index)
@@ -203,6 +235,7 @@ class BackupSource:
     async def _send_snapshot(
         self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot, file: BinaryIO
     ) -> None:
+        """Send the snapshot file, and then the hash that ends the backup."""
         remaining = header.snapshot.size_bytes + transfer.hash.digest_size
         transfer.total_bytes = transfer.sent_bytes + remaining
         try:
@@ -221,7 +254,10 @@ class BackupSource:
 
 
 def _for_backup(entry: Entry) -> Entry:
-    """Return `entry` if a replay needs it. Others can contain store ids, and become empty."""
+    """Return `entry` if a replay needs it, and otherwise an empty entry with its index and term.
+
+    Membership changes and internal commands can contain store ids, which are secret.
+    """
     if state_machine_payload(entry) is not None or agreed_state(entry):
         return entry
     return Entry(term=entry.term, index=entry.index)

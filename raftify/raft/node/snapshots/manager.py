@@ -1,4 +1,32 @@
-"""SnapshotManager: takes snapshots of the state machine, and compacts the log after them."""
+"""SnapshotManager: takes snapshots of the state machine, and compacts the log after them.
+
+Without snapshots, the log would fill the disk, and each start would apply all entries again (paper
+section 7). One task takes a snapshot when there is one of these reasons:
+
+- The entries, their bytes or the time since the latest snapshot have reached a limit in `Config`.
+  For a persistent state, the limits of entries and bytes count only when the log has outgrown the
+  state, because a snapshot copies the whole state.
+- The storage quota needs space, and a snapshot would free most of the log.
+- A caller or a follower needs a newer snapshot, or the file of the latest one is corrupted.
+
+Example: the latest snapshot is at index 100, and entry 200 makes the next one due. The task waits
+for this node's snapshot turn (`SnapshotTurns`). The runner writes the state at index 205 to a new
+file. When the membership of that index is durable, the storage makes the file its latest snapshot.
+With `snapshot_keep_entries=50`, the log is then compacted up to index 155. If a follower or a
+backup is still reading at index 120, the entries after 120 stay.
+
+The kept entries spare a slow follower a snapshot. `Config.snapshot_keep_bytes` limits their size
+(`AppliedSizes`), and they are deleted when space is short. If the archive is enabled, `Archiver`
+copies entries to it before they are deleted.
+
+Invariants:
+
+- Only one snapshot is taken at a time. It contains the state and the membership of one index.
+- No snapshot is saved of a state that was wrong or damaged at any time since the snapshot began.
+- The log is never compacted beyond the latest snapshot.
+- A failed snapshot does not stop the node, because the log still has all entries. The next
+  automatic attempt follows after 10 s. A corrupted log does stop the node.
+"""
 
 from __future__ import annotations
 
@@ -44,10 +72,7 @@ _ENTRY_COST_BYTES: Final = 4096
 
 
 class SnapshotManager:
-    """Takes a snapshot when the policy in `Config`, the quota, a follower or a caller requires one.
-
-    Only one snapshot is taken at a time, and only in this node's `turn` (see `SnapshotTurns`).
-    """
+    """Takes a snapshot when `Config`, the quota, a follower or a caller requires one."""
 
     def __init__(
         self,
@@ -66,6 +91,7 @@ class SnapshotManager:
         self._is_inactive = context.activity.is_inactive
         #: The space of all entries up to this index is free, see `_reclaim_space`.
         self._reclaimed_index = 0
+        #: After a failure, no attempt to free space begins before this time of the event loop.
         self._reclaim_time = 0.0
         self._storage_worker = context.executors.storage
         self._writer = context.executors.writer
@@ -78,14 +104,20 @@ class SnapshotManager:
         self._wake = asyncio.Event()
         #: A follower needs a snapshot that covers this index.
         self._required_index = 0
+        #: The last snapshot whose file could not be read.
         self._corrupted: Snapshot | None = None
         self._sizes = AppliedSizes(context.config.snapshot_keep_bytes)
-        #: Total size of the applied entries when the latest snapshot, and the current one, began.
+        #: The value of `applied_bytes` when the latest saved snapshot began.
         self._bytes_before_snapshot = 0
+        #: The value of `applied_bytes` when the snapshot began that is being taken.
         self._bytes_at_snapshot = 0
+        #: When the latest snapshot was saved or `run` began, on the clock of the event loop.
         self._last_snapshot_time = 0.0
+        #: After a failure, no automatic snapshot begins before this time of the event loop.
         self._retry_time = 0.0
+        #: Creates the error for requests after the node has stopped. None while the node runs.
         self._closed_error: Callable[[], RaftifyError] | None = None
+        #: The futures of the callers that wait for the next snapshot.
         self._requests: list[asyncio.Future[Snapshot | None]] = []
 
     # -- reasons for a snapshot -------------------------------------------------------------
@@ -93,7 +125,8 @@ class SnapshotManager:
     def request(self) -> asyncio.Future[Snapshot | None]:
         """Request a snapshot. The future's result is None if none can be taken at the moment.
 
-        The task of `run` takes it, so it also stops with the node.
+        The task of `run` takes the snapshot, not the caller's task. So the snapshot continues if
+        the caller is cancelled, and ends when the node stops.
         """
         if self._closed_error is not None:
             raise self._closed_error()
@@ -112,7 +145,8 @@ class SnapshotManager:
 
     def request_for_follower(self, index: int) -> None:
         """Take a snapshot that covers `index` as soon as possible: a follower needs it."""
-        # An index that is never committed would make all later requests ineffective.
+        # `_required_index` only grows, and a snapshot waits until that index is applied. So an
+        # index that is never committed would block all later requests.
         index = min(index, self._state.committed)
         if index > self._required_index:
             self._required_index = index
@@ -133,7 +167,7 @@ class SnapshotManager:
             self._wake.set()
 
     def on_applied(self, entries: Sequence[Entry]) -> None:
-        """Check the policy after `entries` were applied."""
+        """Count the size of `entries`, which were applied, and check whether a snapshot is due."""
         self._sizes.add(entries[-1].index, sum([len(entry.data) for entry in entries]))
         self.on_tick()
 
@@ -156,6 +190,7 @@ class SnapshotManager:
             self._wake.set()
 
     def _is_due(self) -> bool:
+        """Return True if there is a reason for a snapshot, and one can be taken now."""
         config = self._config
         applied = self._state.applied
         snapshot = self._storage.latest_snapshot()
@@ -192,6 +227,7 @@ class SnapshotManager:
         )
 
     def _can_reclaim(self) -> bool:
+        """Return True if space is short, and entries before the latest snapshot still use some."""
         return (
             self._quota.needs_compaction
             and self._reclaimed_index < self._storage.latest_snapshot().metadata.index
@@ -249,7 +285,8 @@ class SnapshotManager:
     def _indexes_of_followers(self) -> list[int]:
         """Return the last index of each follower that catches up, or that of its snapshot.
 
-        Without the later entries, it would need another snapshot, and might never catch up.
+        The compaction keeps the entries after these indexes. Otherwise such a follower would need
+        another snapshot, and might never catch up. Inactive followers do not count.
         """
         return [
             max(progress.pending_snapshot, progress.matched)
@@ -261,7 +298,7 @@ class SnapshotManager:
         ]
 
     def create_sink_for(self, received: Snapshot) -> SnapshotSink | None:
-        """See `PeerService.create_snapshot_sink`."""
+        """Create the file for a snapshot that the leader sends. Return None if it has no file."""
         descriptor = SnapshotDescriptor.decode(received.data)
         if not descriptor.file_id:
             return None
@@ -276,7 +313,8 @@ class SnapshotManager:
             self._requests = requests + self._requests
             raise
         except (StorageError, StateMachineError) as error:
-            # Log writes do not depend on it. If the disk is broken, they fail themselves.
+            # The node continues, because writes to the log do not need the snapshot. If the disk is
+            # broken, such a write fails and stops the node.
             self._retry_time = asyncio.get_running_loop().time() + _RETRY_SECONDS
             self._state.snapshot_failures += 1
             self._state.has_last_snapshot_failed = True
@@ -284,7 +322,7 @@ class SnapshotManager:
             _resolve(requests, error)
             return False
         except BaseException:
-            # The node stops, and `fail_requests` fails them with the cause.
+            # The node stops, and `fail_requests` fails the requests with the cause.
             self._requests = requests + self._requests
             raise
         if snapshot is not None:
@@ -296,7 +334,7 @@ class SnapshotManager:
         """Take a snapshot; return it, or the latest one if nothing was applied since.
 
         Return None if none can be taken yet: the state machine has not applied the latest
-        membership change, or a received snapshot is to be restored.
+        membership change, a received snapshot is to be restored, or the state is wrong or damaged.
         """
         latest = self._storage.latest_snapshot()
         index = latest.metadata.index
@@ -314,16 +352,19 @@ class SnapshotManager:
             metadata = await self._runner.snapshot(lambda: self._get_metadata(memberships), sink)
             if metadata is None:
                 return None
+            # At least 1, because 0 means that the pause is not known.
             pause_ms = max(int((self._runner.snapshot_pause or 0) * 1000), 1)
             descriptor = SnapshotDescriptor(
                 *await self._writer.run(sink.finish), memberships[0], pause_ms
             )
             snapshot = Snapshot(descriptor.encode(), metadata)
         finally:
-            # The thread would skip a call that is cancelled before it has begun.
+            # Delete the file unless it was finished. The call is shielded, because the thread would
+            # skip a call that is cancelled before it has begun.
             await asyncio.shield(self._writer.run(abort_all, sinks))
-        # A start reads no entry up to the snapshot, so the stored membership must contain them.
-        # Its write can wait behind a slow one, and `_save` would then overtake it.
+        # A start reads no entry up to the snapshot, so the stored membership must already contain
+        # the changes in those entries. The write of that membership can still be queued behind a
+        # slow write to the log, and `_save` would then overtake it.
         state = self._state
         needed = memberships[0].index
         await state.wait_forever_until(lambda: state.durable_membership.index >= needed)
@@ -361,7 +402,8 @@ class SnapshotManager:
                 return False
             latest = self._storage.latest_snapshot()
             if latest != previous and latest.metadata.index >= snapshot.metadata.index:
-                # This node requested it from the leader, and the state is to be replaced by it.
+                # The leader's snapshot must stay the latest one, also at an equal index: this node
+                # may have requested it to replace a wrong state.
                 raise SnapshotOutOfDate("a snapshot was received meanwhile")
             if self._storage.membership().index < membership_index:
                 raise InvariantViolation("the membership of a snapshot is not stored yet")
@@ -376,6 +418,7 @@ class SnapshotManager:
         index = snapshot.metadata.index
         readers = [*self._indexes_of_followers(), *self.backup_positions.values()]
         kept = min([index - self._config.snapshot_keep_entries, *readers])
+        # The limit of bytes has priority, so that a slow reader cannot let the log fill the disk.
         await self.purge(max(kept, self._sizes.index_before_limit()))
         await self._reclaim_space()
         self._bytes_before_snapshot = self._bytes_at_snapshot
@@ -414,10 +457,12 @@ class AppliedSizes:
     """
 
     def __init__(self, limit: int) -> None:
+        #: The bytes of all recorded entries.
         self.total = 0
         self._limit = limit
         self._step = limit // 32
-        #: Pairs of an index and the total size up to it. They cover twice the limit.
+        #: Pairs of an index and the total bytes up to it, at least `_step` bytes apart. So 64 pairs
+        #: cover about twice the limit.
         self._marks: deque[tuple[int, int]] = deque([(0, 0)], maxlen=64)
 
     def add(self, last_index: int, size: int) -> None:
@@ -427,7 +472,10 @@ class AppliedSizes:
             self._marks.append((last_index, self.total))
 
     def index_before_limit(self) -> int:
-        """Return the last index after which the applied entries have at least the limit's size."""
+        """Return an index up to which the log can be compacted and still keep `limit` bytes.
+
+        It is the last recorded index with that many bytes after it, or 0 if there is none.
+        """
         old = [index for index, total in self._marks if self.total - total >= self._limit]
         return old[-1] if old else 0
 
@@ -450,7 +498,7 @@ class Archiver:
     async def archive(self, low: int, high: int) -> int:
         """Archive the first entries of `[low, high)`; return the index before which to compact.
 
-        That is `low` if no entry could be archived. The log then keeps them.
+        The result is `low` if no entry could be archived. The log then keeps the entries.
 
         Raises:
             StorageError: the log cannot be read.
@@ -491,7 +539,7 @@ def open_archive(config: Config, storage: StableStorage) -> LogArchive:
     try:
         return LogArchive(storage.archive_folder(path), identity, max_bytes)
     except StorageIdentityMismatch:
-        # Paths appear in logs, and the store id is secret.
+        # The name is a fingerprint, because paths appear in logs, and the store id is secret.
         folder = storage.archive_folder(path / fingerprint(identity.store_id)[1:])
         return LogArchive(folder, identity, max_bytes)
 
@@ -509,6 +557,9 @@ def _resolve(
 
 
 def abort_all(sinks: list[SnapshotSink]) -> None:
-    """Delete unfinished files. Call it on the thread that creates them, which may still do so."""
+    """Delete the files of `sinks` that are not finished.
+
+    Call it on the snapshot thread. It then runs after a call that is still creating a sink.
+    """
     for sink in sinks:
         sink.abort()

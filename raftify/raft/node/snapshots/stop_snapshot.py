@@ -1,4 +1,30 @@
-"""StopSnapshot: the snapshot that a node takes at a clean stop, and restores at its next start."""
+"""StopSnapshot: the snapshot that a node takes at a clean stop, and restores at its next start.
+
+A start applies all entries after the latest snapshot again. If a new release has changed `apply`,
+these entries get other results than those that callers have received. So a clean stop saves the
+state, and the next start applies no old entry (decision 23). A state machine with its own files
+needs no such snapshot, and gets none.
+
+The stop snapshot is a separate file, and not the latest snapshot of the storage. A regular snapshot
+would delete the previous one, and a rollback would then depend on a state that the new release has
+written.
+
+Example: the latest snapshot is at index 100, and node 2 stops with entries up to 150 committed. It
+applies the remaining entries, and writes the state to a file whose name has the index 150, the term
+and the digest. The next start restores that file and compares the digest, which detects a
+`snapshot` or `restore` method that omits data. It then continues with entry 151. The file is
+deleted when a snapshot of either kind covers index 150, or when disk space is short.
+
+Invariants:
+
+- The stop snapshot causes no compaction, and no other node receives it. The latest snapshot and the
+  log after it remain complete, so an operator can always delete the file.
+- The file is restored only if its index is committed, is newer than the latest snapshot, and has
+  the same term in this node's log. An obsolete or corrupted file is deleted.
+- A wrong state gets no stop snapshot.
+- The stop waits for this work for at most `Config.shutdown_timeout`. After a failure or a timeout,
+  the node logs a warning and stops without the snapshot.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +55,7 @@ from raftify.raft.wire.records import SnapshotSink
 
 
 class StopSnapshot:
-    """Keeps a new release of the program from applying old entries again (decision 23).
-
-    The stop snapshot is not the latest snapshot of the storage: it causes no compaction, and no
-    other node receives it. So the latest snapshot and the log after it remain complete. It is
-    deleted when a newer snapshot of either kind exists, or when space is short.
-    """
+    """Takes, restores and deletes the stop snapshot of one node."""
 
     def __init__(
         self,
@@ -54,6 +75,7 @@ class StopSnapshot:
         self._comparison = comparison
         self._snapshots = snapshots
         self._quota = quota
+        #: None if the storage keeps no files for the next start. There is no stop snapshot then.
         self._files = context.storage.restart_files()
         #: The index of the stored stop snapshot, or 0.
         self._index = 0
@@ -89,13 +111,18 @@ class StopSnapshot:
         if digest and self._runner.has_digest:
             await self._check_digest(files, metadata.index, digest)
         self._index = metadata.index
+        # The entries between the two snapshots count towards the next regular snapshot.
         # Otherwise a node that restarts often would never reach `Config.snapshot_bytes`.
         async for entries in read_log(self._storage, latest.metadata.index, metadata.index):
             self._snapshots.on_applied(entries)
         return True
 
     async def _check_digest(self, files: RestartFiles, index: int, digest: bytes) -> None:
-        """An incomplete snapshot loses the same data on each member, so they would still agree."""
+        """Raise StateDiverged if the restored state does not have the `digest` from the stop.
+
+        A comparison of the members cannot find an incomplete snapshot: each member loses the same
+        data at its restart, so their digests would still agree.
+        """
         self._runner.condition.begin_check()  # `StateComparison.check_replay` ends it
         restored = await self._comparison.compute(index)
         if restored not in (b"", digest) and not self._comparison.is_accepted(index):
@@ -109,7 +136,10 @@ class StopSnapshot:
             )
 
     def _open(self, files: RestartFiles) -> tuple[SnapshotMetadata, bytes, BinaryIO] | None:
-        """Open the stop snapshot, or delete it if it is obsolete or damaged."""
+        """Return the metadata, the digest and the open file of the stop snapshot. This blocks.
+
+        Return None if there is none. An obsolete or corrupted file is deleted.
+        """
         storage = self._storage
         found = files.stop_snapshot()
         if found is None:
@@ -180,8 +210,9 @@ class StopSnapshot:
     async def take(self, timeout: float) -> None:
         """Take the stop snapshot within `timeout` seconds, or log why that was not possible.
 
-        If the duration is unknown, the node tries it. An abandoned attempt keeps the previous stop
-        snapshot. If it has finished its file, the next start deletes that file.
+        The node does not try if its last snapshot took longer than `timeout`. An attempt that is
+        abandoned keeps the previous stop snapshot. If that attempt has finished its file but not
+        yet renamed it, the next start deletes the file.
         """
         files, runner = self._files, self._runner
         covered = max(self._index, self._storage.latest_snapshot().metadata.index)
@@ -205,6 +236,7 @@ class StopSnapshot:
         )  # fmt: skip
 
     async def _write(self, files: RestartFiles) -> None:
+        """Write the state to a new file, and make that file the stop snapshot."""
         executors = self._context.executors
         sinks = list[SnapshotSink]()
         try:
@@ -214,6 +246,8 @@ class StopSnapshot:
                 return
             index = metadata.index
             digest = b""
+            # The digest must describe the same state, so no entry may have been applied since, or
+            # be about to be applied. Without a digest, the next start does not check the file.
             if self._state.applied == index and not self._applier.is_behind:
                 digest = await self._comparison.compute(index)
             await executors.storage.run(self._save_commit_index, index)
@@ -227,7 +261,8 @@ class StopSnapshot:
             if not await executors.writer.run(save):
                 return
         finally:
-            # Without waiting: after a timeout, the state machine may still occupy the thread.
+            # Delete an unfinished file. The stop does not wait for that, because after a timeout
+            # the state machine may still occupy the thread.
             executors.writer.run(abort_all, sinks)
         self._logger.info(
             "%s took a snapshot at index %d for its next start",
@@ -239,7 +274,11 @@ class StopSnapshot:
         return SnapshotMetadata(self._state.membership.conf_state, index, self._storage.term(index))
 
     def _save_commit_index(self, index: int) -> None:
-        """The stored commit index can be old (decision 7), but no state may be ahead of it."""
+        """Store that the entries up to `index` are committed.
+
+        The stored commit index can be old (decision 7), and the next start ignores a stop snapshot
+        that is ahead of it.
+        """
         hard_state = self._storage.initial_state().hard_state
         if hard_state.commit < index:
             self._storage.write(WriteBatch(hard_state=replace(hard_state, commit=index)))

@@ -1,4 +1,33 @@
-"""SnapshotTurns: the members take their snapshots one after another, the leader last."""
+"""SnapshotTurns: the members take long snapshots one after another, the leader last (decision 23).
+
+All members reach the limits for a snapshot at the same log index. If they all took it at once, all
+disks would be busy, and no majority could write to its log. A state machine also applies no entries
+while its `snapshot` method runs. On the leader, this pause stops all writes. So a member needs a
+snapshot turn: the leader's permission, which only one member has at a time. `SnapshotTurns` grants
+the turns while this node leads, and otherwise asks the leader for them.
+
+Example: nodes 1 (the leader), 2 and 3 reach the limit at index 10,000.
+
+1. Nodes 2 and 3 ask every 0.5 s. Node 1 waits for one election timeout, so that they come first.
+2. Node 2 gets the turn, and renews it every 0.5 s while it writes. It then applies the entries
+   that it has missed, returns the turn, and reports the length of its pause. Node 3 follows.
+3. Node 1 is next. The reported pause is long, so it transfers its leadership to node 3, which has
+   just caught up. It then asks node 3 for a turn, and takes its snapshot as a follower.
+
+A member does not wait for a turn if it is the only member, if its previous snapshot was short (at
+most half an election timeout), or if no leader answers. It also does not wait if a caller or a
+follower needs the snapshot, and nothing shows that it will be long. The leader keeps its leadership
+if the pause is short, if no healthy voter can take over, or if a follower has requested a snapshot
+to replace its state.
+
+Invariants:
+
+- A leader grants one turn at a time, in the order in which the members began to ask.
+- A turn ends after 30 s without a renewal, and at the latest after `Config.snapshot_timeout`. So a
+  crashed or hanging member only delays the other members.
+- Turns are not stored in the log. A new leader grants none in its first second, so that the member
+  whose snapshot is running can ask first. Turns that overlap cost time, but never correctness.
+"""
 
 from __future__ import annotations
 
@@ -13,26 +42,17 @@ from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
 
-#: Seconds between two requests for a turn, or for more time.
+#: Seconds between two requests for a turn, and between two renewals of a turn.
 _ASK_INTERVAL: Final = 0.5
-#: Seconds without a request after which a member loses its turn. A snapshot can block the whole
-#: process, for example with `json.dumps` of a large state.
+#: Seconds without a renewal after which a member loses its turn. The time is long, because a
+#: snapshot can block the whole process, for example with `json.dumps` of a large state.
 _TURN_SECONDS: Final = 30.0
 #: A snapshot is short if it takes less than this part of the election timeout.
 _SHORT: Final = 0.5
 
 
 class SnapshotTurns:
-    """Grants turns if this node leads, and otherwise asks the leader for them.
-
-    The members reach the limits in `Config` at the same index. Without turns, all their disks would
-    be busy at once, and no majority could write to its log. The state machine also applies no
-    entries while its `snapshot` method runs. On the leader, this pause stops all writes, so before
-    a long one it transfers its leadership.
-
-    Short snapshots need no turn. The previous one shows how long they are. Before its first one, a
-    leader knows it from the reports of the others.
-    """
+    """Grants snapshot turns if this node leads, and otherwise asks the leader for them."""
 
     def __init__(
         self,
@@ -52,18 +72,24 @@ class SnapshotTurns:
         self._timeout = config.request_timeout
         self._max_turn = config.snapshot_timeout
         self._election_timeout = config.election_timeout
-        #: The last pause that another member has reported, in seconds.
+        #: The last pause that a member has reported to this node as the leader, in seconds.
         self._reported_pause: float | None = None
-        #: The member that has reported it.
+        #: The member that has reported this pause, or 0. It is preferred as the next leader.
         self._last_finished = 0
-        #: Ends this node's current or last turn.
+        #: The task that renews and then returns this node's current or last turn.
         self._keeping: asyncio.Task[None] | None = None
-        #: This node waits for its turn, or takes a snapshot that may be long.
+        #: This node waits for its turn, or takes a snapshot that may be long. Its probes then
+        #: report that it cannot lead.
         self.is_busy = False
+        #: The member that got the latest turn from this node, or 0. It has the turn until the
+        #: earlier one of the next two times, which are on the clock of the event loop.
         self._holder = 0
+        #: The end of the turn, which no renewal delays.
         self._turn_end = 0.0
+        #: The end of the turn unless the holder renews it. 0 after the holder has returned it.
         self._held_until = 0.0
-        #: When each member has last asked, in the order in which they began to ask.
+        #: The queue for the next turn: when each member has last asked, in the order in which the
+        #: members began to ask. A member that stops asking is removed.
         self._waiting: dict[int, float] = {}
 
     # -- on the leader ----------------------------------------------------------------------
@@ -77,11 +103,15 @@ class SnapshotTurns:
                 self._held_until = 0.0
             return False
         if node_id == self._state.node_id != self._holder:
-            return False  # this node became leader after it had sent the request
+            # This node's own request, for example from before it became the leader. As the leader,
+            # it gets a turn only in `_wait_for_turn`, which may transfer the leadership first.
+            return False
         return self._request(node_id)
 
     def _request(self, node_id: int) -> bool:
-        """Return True if `node_id` has the turn: it is free, and no other member waits for longer.
+        """Grant or renew the turn of `node_id` and return True, or queue that member.
+
+        A member gets the turn if it is free, and no other member has waited for longer.
 
         A turn ends after `Config.snapshot_timeout`, because the `snapshot` method can hang.
         """
@@ -89,8 +119,9 @@ class SnapshotTurns:
         if node_id == self._holder and now < min(self._held_until, self._turn_end):
             self._held_until = now + _TURN_SECONDS
             return True
-        # A new leader learns who has the turn when that member asks for more time. The others go
-        # first: the former leader may have transferred its leadership to take its own snapshot.
+        # A new leader does not know which member has the turn. It grants none until that member
+        # has had time to send a renewal. Meanwhile it does not queue itself, because the former
+        # leader may have transferred its leadership to take a snapshot, and must come first.
         is_new = now - self._activity.leader_since < 2 * _ASK_INTERVAL
         if not is_new or node_id != self._state.node_id:
             self._waiting[node_id] = now
@@ -111,15 +142,15 @@ class SnapshotTurns:
         """Wait for this node's turn, and run the block in it.
 
         Args:
-            is_urgent: a caller or a follower waits for the snapshot. If it is unknown how long it
-                takes, the node takes it immediately.
+            is_urgent: a caller or a follower waits for the snapshot. A snapshot of unknown
+                duration then counts as short, and a leader does not let the other members go first.
         """
         state, runner = self._state, self._runner
         if not state.membership.member_ids() - {state.node_id}:
             yield
             return
         if self._keeping is not None:
-            # Its end would otherwise end the next turn.
+            # The task of the previous turn ends with a report, which would also end the new turn.
             await asyncio.wait([self._keeping])
         seconds = runner.snapshot_seconds
         if seconds is None and is_urgent:
@@ -138,13 +169,16 @@ class SnapshotTurns:
 
     @property
     def _limit(self) -> float:
+        """The seconds up to which a snapshot or a pause is short."""
         return _SHORT * self._election_timeout
 
     async def _wait_for_turn(self, *, is_urgent: bool) -> None:
+        """Wait until this node has the turn. Before a long pause, a leader transfers its role."""
         state = self._state
         loop = asyncio.get_running_loop()
         others_first_until = loop.time() + (0 if is_urgent else self._election_timeout)
-        # Transfer only once: a member with an invalid state would transfer the leadership back.
+        # Transfer only once. A member with a wrong state transfers the leadership back, and this
+        # node would then never take its snapshot.
         may_transfer = True
         while True:
             if not state.is_leader:
@@ -157,6 +191,7 @@ class SnapshotTurns:
                     await self._transfer_leadership()
                 if self._state.is_leader:  # also if no other voter can take over
                     return
+                # The turn that this node gave itself is void now. It asks the new leader.
                 self._held_until = 0.0
                 continue
             await asyncio.sleep(_ASK_INTERVAL)
@@ -172,18 +207,27 @@ class SnapshotTurns:
         )
 
     async def _transfer_leadership(self) -> None:
-        """A pause is better than a degraded leader. The second attempt chooses another voter."""
+        """Transfer the leadership to a healthy voter, preferably the last one with a snapshot.
+
+        Degraded voters are left out, because one pause is better than a leader that is always slow.
+        If the transfer to the preferred voter fails, a second attempt can choose another voter.
+        """
         transfer = self._leader_transfer
         for _ in range(2 if self._last_finished else 1):
             to = transfer.choose(transfer.healthy_voters(), has_snapshot=self._last_finished)
             await transfer.transfer_to_best(among={to})
 
     def _expected_pause(self, *, is_urgent: bool) -> float:
+        """Return the seconds for which a snapshot will probably stop `apply` on this node.
+
+        An unknown pause counts as long, unless the snapshot is urgent.
+        """
         pauses = [self._runner.snapshot_pause, self._reported_pause]
         known = [pause for pause in pauses if pause is not None]
         return max(known, default=0.0 if is_urgent else float("inf"))
 
     async def _ask(self, pause: float | None = None) -> bool:
+        """Request or renew the turn, or with `pause` return it. True allows the snapshot."""
         try:
             return await self._leader.call(
                 lambda leader, remaining: leader.snapshot_turn(
@@ -196,14 +240,14 @@ class SnapshotTurns:
         except NodeStopped:
             raise
         except RaftifyError:
-            # Without a leader, a pause delays no write.
+            # No leader has answered. Without a leader there are no writes that a pause could delay.
             return True
 
     async def _keep_turn(self, is_finished: asyncio.Event) -> None:
-        """Ask for more time until the snapshot is finished and this node has caught up.
+        """Renew the turn until the snapshot is finished. Return it when this node has caught up.
 
-        A leader that is about to take its snapshot transfers leadership to a node that has applied
-        all entries, so that the writes continue immediately.
+        The leader may be next, and transfers its leadership to this node then. If this node still
+        had entries to apply, the writes would wait for them.
         """
         state = self._state
         while not is_finished.is_set():
