@@ -160,6 +160,20 @@ async def test_the_end_of_a_query_reaches_its_future(cluster: SimulatedCluster) 
     assert all(future.done() for future in held)
 
 
+@simulated(1, machine=Journal)
+async def test_no_query_starts_while_the_state_is_wrong(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    node.raft.serve(Service(start_query=lambda _, future: future.set_result(b"read")))
+    condition = node.runtime._runner.condition
+    condition.differ_from_leader()
+    waiting = asyncio.create_task(node.raft.query(b"", timeout=5))
+    with pytest.raises(DeadlineExceeded):
+        await node.raft.query(b"", stale=True, timeout=1)
+    assert not waiting.done()
+    condition.trust_as_leader()
+    assert await waiting == b"read"
+
+
 @simulated(1, machine=Journal, max_pending_requests=2, max_send_queue_bytes=1 << 20)
 async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()

@@ -93,6 +93,7 @@ class ServiceHost:
         self._state = context.state
         self._config = config = context.config
         self._service: Service | None = None
+        self._condition = runner.condition
         #: Answers all queries of this node. `serve` can replace it.
         self._answer = machine_queries(runner, context.background)
         self._has_machine_query = type(runner.state_machine).query is not AbstractStateMachine.query
@@ -256,6 +257,8 @@ class ServiceHost:
 
     async def _start_queries(self, start: StartQuery, queries: list[Query]) -> None:
         """Pass all queries to the `Service`, which resolves their futures later."""
+        # The `Service` reads the state without the runner, so the runner cannot hold its queries.
+        await self._condition.wait_for_verdict()
         for future, data in queries:
             if future.done():
                 continue
