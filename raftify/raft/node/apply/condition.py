@@ -6,7 +6,7 @@ have been interrupted. Many parts of the node must then refuse their work. So th
 such event to this one object by a named transition, and ask it `may_read`, `may_snapshot` and
 `may_lead`.
 
-The comparisons give the state a `Verdict`, which changes only in these ways:
+The comparisons give the state a `StateVerdict`, which changes only in these ways:
 
     TRUSTED               -> UNCHECKED               `begin_check`, when the node starts
     UNCHECKED             -> TRUSTED                 `pass_check`
@@ -39,7 +39,7 @@ from raftify.errors import InvariantViolation, NodeStopped, QueryFailed, StateDi
 from raftify.raft.state_machine import PersistentStateMachine
 
 
-class Verdict(Enum):
+class StateVerdict(Enum):
     """The result of the comparisons of this node's state with the agreed digests."""
 
     #: No comparison has found a difference since the state was loaded or replaced.
@@ -65,7 +65,7 @@ class StateCondition:
         #: The state machine stores `damage` and `lack_of_space`, because its code reads them, too.
         #: It also sets `damage` itself, on any thread.
         self._persistent = persistent
-        self._verdict = Verdict.TRUSTED
+        self._verdict = StateVerdict.TRUSTED
         self._divergence: StateDiverged | None = None
         self._has_diverged_file = False
         #: `apply` or `restore` has begun and not finished, so the state matches no log index.
@@ -88,7 +88,7 @@ class StateCondition:
     @property
     def may_snapshot(self) -> bool:
         """True if a snapshot may begin as soon as no other call of the state machine runs."""
-        return self._verdict is Verdict.TRUSTED and not self.damage
+        return self._verdict is StateVerdict.TRUSTED and not self.damage
 
     @property
     def may_save_snapshot(self) -> bool:
@@ -104,16 +104,19 @@ class StateCondition:
     def may_lead(self) -> bool:
         """True if the state is correct and can change, so that this node could serve as leader."""
         is_usable = self._persistent is None or self._persistent.is_usable
-        return self._verdict is Verdict.TRUSTED and is_usable
+        return self._verdict is StateVerdict.TRUSTED and is_usable
 
     @property
-    def verdict(self) -> Verdict:
+    def verdict(self) -> StateVerdict:
         return self._verdict
 
     @property
     def is_wrong(self) -> bool:
         """True if a comparison has found a difference. This node's snapshot may contain it, too."""
-        return self._verdict in (Verdict.DIFFERS_FROM_LEADER, Verdict.DIFFERS_FROM_MAJORITY)
+        return self._verdict in (
+            StateVerdict.DIFFERS_FROM_LEADER,
+            StateVerdict.DIFFERS_FROM_MAJORITY,
+        )
 
     @property
     def divergence(self) -> StateDiverged | None:
@@ -138,7 +141,7 @@ class StateCondition:
     @property
     def holds_reads(self) -> bool:
         """True if the verdict forbids queries. They wait in `wait_for_verdict` then."""
-        return self._verdict is not Verdict.TRUSTED
+        return self._verdict is not StateVerdict.TRUSTED
 
     async def wait_for_verdict(self) -> None:
         """Wait until the verdict allows queries. Raise NodeStopped if the node stops before."""
@@ -165,21 +168,21 @@ class StateCondition:
 
     def begin_check(self) -> None:
         """Record that the node starts, and will compare its state with a stored digest."""
-        self._change_verdict(Verdict.UNCHECKED, Verdict.TRUSTED, Verdict.UNCHECKED)
+        self._change_verdict(StateVerdict.UNCHECKED, StateVerdict.TRUSTED, StateVerdict.UNCHECKED)
 
     def pass_check(self) -> None:
         """Record that the start has found no difference, or that the operator has accepted it."""
-        self._change_verdict(Verdict.TRUSTED, Verdict.UNCHECKED)
+        self._change_verdict(StateVerdict.TRUSTED, StateVerdict.UNCHECKED)
 
     def differ_from_leader(self) -> None:
         """Record that the state differs from the leader's, in a comparison without a majority."""
         self._change_verdict(
-            Verdict.DIFFERS_FROM_LEADER, Verdict.TRUSTED, Verdict.DIFFERS_FROM_LEADER
+            StateVerdict.DIFFERS_FROM_LEADER, StateVerdict.TRUSTED, StateVerdict.DIFFERS_FROM_LEADER
         )
 
     def trust_as_leader(self) -> None:
         """End DIFFERS_FROM_LEADER, because this node leads now: its own state counts."""
-        self._change_verdict(Verdict.TRUSTED, Verdict.DIFFERS_FROM_LEADER)
+        self._change_verdict(StateVerdict.TRUSTED, StateVerdict.DIFFERS_FROM_LEADER)
 
     def differ_from_majority(self, error: StateDiverged) -> None:
         """Record that the state differs from a digest on which a majority has agreed.
@@ -187,7 +190,7 @@ class StateCondition:
         A persistent state machine also gets `damage`, because other threads read its files without
         a call of the node.
         """
-        self._change_verdict(Verdict.DIFFERS_FROM_MAJORITY, *Verdict)
+        self._change_verdict(StateVerdict.DIFFERS_FROM_MAJORITY, *StateVerdict)
         self._divergence = error
         if self._persistent is not None:
             self._persistent.damage = str(error)
@@ -196,7 +199,7 @@ class StateCondition:
         """Record that the file `DIVERGED` was found, or is being created or deleted."""
         self._has_diverged_file = exists
 
-    def _change_verdict(self, new: Verdict, *allowed_before: Verdict) -> None:
+    def _change_verdict(self, new: StateVerdict, *allowed_before: StateVerdict) -> None:
         if self._verdict not in allowed_before:
             raise InvariantViolation(
                 f"the state cannot change from {self._verdict.name} to {new.name}"
@@ -237,7 +240,7 @@ class StateCondition:
 
     def replace_by_leader_snapshot(self) -> None:
         """Record that a snapshot of the leader was restored. It ends each difference and damage."""
-        self._change_verdict(Verdict.TRUSTED, *Verdict)
+        self._change_verdict(StateVerdict.TRUSTED, *StateVerdict)
         self.end_rebuild()
 
     def end_rebuild(self) -> None:

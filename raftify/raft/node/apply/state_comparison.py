@@ -50,7 +50,7 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.raft.node.apply.applier import Applier, agreed_state, read_log
-from raftify.raft.node.apply.condition import Verdict
+from raftify.raft.node.apply.condition import StateVerdict
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
@@ -427,7 +427,7 @@ class StateComparison:
         If this node becomes the leader first, its own state counts, because no majority has agreed
         on another state.
         """
-        while self._condition.verdict is Verdict.DIFFERS_FROM_LEADER:
+        while self._condition.verdict is StateVerdict.DIFFERS_FROM_LEADER:
             if self._state.is_leader:
                 self._condition.trust_as_leader()
                 return

@@ -9,7 +9,7 @@ import pytest
 
 from raftify.errors import InvariantViolation, NodeStopped, QueryFailed, StateDiverged, StorageFull
 from raftify.objects.store.replica import Replica
-from raftify.raft.node.apply.condition import StateCondition, Verdict
+from raftify.raft.node.apply.condition import StateCondition, StateVerdict
 
 ERROR = StateDiverged("another digest", index=7)
 #: The transitions that need arguments, and the damage that a state machine reports itself.
@@ -99,10 +99,14 @@ def test_forbidden_transitions(steps: str) -> None:
 
 def test_a_difference_from_the_majority_keeps_its_error_until_the_repair() -> None:
     condition = after("differ_from_majority", is_persistent=True)
-    assert condition.verdict is Verdict.DIFFERS_FROM_MAJORITY
+    assert condition.verdict is StateVerdict.DIFFERS_FROM_MAJORITY
     assert (condition.divergence, condition.damage) == (ERROR, "another digest")
     repaired = after(f"differ_from_majority {INSTALL}", is_persistent=True)
-    assert (repaired.verdict, repaired.divergence, repaired.damage) == (Verdict.TRUSTED, None, "")
+    assert (repaired.verdict, repaired.divergence, repaired.damage) == (
+        StateVerdict.TRUSTED,
+        None,
+        "",
+    )
 
 
 @pytest.mark.parametrize(
