@@ -106,7 +106,8 @@ class Connection:
 
     async def acquire(self, what: str, command: Callable[..., R], *args: object) -> R:
         """Run `request_lock` or `take`. Withdraw the request if its result reaches no caller."""
-        caller, request = self.caller, self.random.randbytes(REQUEST_BYTES)
+        caller = self.caller
+        request = self.random.randbytes(REQUEST_BYTES)
 
         async def withdraw() -> None:
             await asyncio.wait([task])

@@ -70,7 +70,8 @@ class Renewal:
     """Renews all leases of a connection that have one TTL, in batches. It ends with them."""
 
     def __init__(self, connection: Connection, ttl: float) -> None:
-        self._connection, self._ttl = connection, ttl
+        self._connection = connection
+        self._ttl = ttl
         self._caller = connection.caller.with_timeout(ttl / 3)
         #: The leases with their ids.
         self.leases: dict[Lease, int] = {}
@@ -116,15 +117,19 @@ class Lease:
     def __init__(
         self, connection: Connection, what: str, own: StoredKey, validity: LeaseValidity
     ) -> None:
-        self._connection, self._own, self._validity = connection, own, validity
+        self._connection = connection
+        self._own = own
+        self._validity = validity
         self._what = f"{what} with token {self.token}"
-        self._caller, self._pid = connection.caller, os.getpid()
+        self._caller = connection.caller
+        self._pid = os.getpid()
         self._loop = asyncio.get_running_loop()
         self._has_owner: Callable[[], bool] = lambda: True
         self._releasing: asyncio.Task[bool] | None = None
         #: For how many more seconds the lease was valid at its release.
         self._spare_seconds = 0.0
-        self._lost, self._lost_for_threads = asyncio.Event(), threading.Event()
+        self._lost = asyncio.Event()
+        self._lost_for_threads = threading.Event()
         self._scope: asyncio.Timeout | None = None
         self._renewal = connection.renewals.get(validity.ttl) or Renewal(connection, validity.ttl)
         self._renewal.leases[self] = own.lease
@@ -222,13 +227,17 @@ class Lease:
         self._tasks.append(self._connection.spawn(self._watch()))
 
     async def _watch(self) -> None:
-        connection, key, revision = self._connection, self._own.key, self.token
+        connection = self._connection
+        key = self._own.key
+        revision = self.token
         kvs: tuple[StoredKey, ...] = (self._own,)
         with suppress(RaftifyError):  # without reads, a deletion would remain unnoticed
             while kvs and (kvs[0].create_revision, kvs[0].lease) == (self.token, self._own.lease):
                 if events := await connection.next_events(key, b"", revision):
-                    revision, kvs = events[-1].current.mod_revision, (events[-1].current,)
+                    revision = events[-1].current.mod_revision
+                    kvs = (events[-1].current,)
                 else:
                     found = await connection.read_with_retries(Coordination.range, Range(key))
-                    revision, kvs = found.revision, found.kvs
+                    revision = found.revision
+                    kvs = found.kvs
         self._end()

@@ -52,7 +52,8 @@ class Lock(LeaseManager[Lease]):
                 f"the keys below {first + '/'!r} are reserved for maps and queues: "
                 f"use another name, such as {'locks/' + name!r}"
             )
-        self._connection, self._name = connection, name
+        self._connection = connection
+        self._name = name
         self._ttl = check_seconds("ttl", ttl, MIN_TTL)
         self._count = check_int("count", count, 1)
         self._wait = None if wait is None else check_seconds("wait", wait)
@@ -61,7 +62,8 @@ class Lock(LeaseManager[Lease]):
         super().__init__(f"the lock {name!r}")
 
     async def _acquire(self) -> Lease:
-        connection, limit = self._connection, WaitLimit(self._wait, f"{self._what} was not free")
+        connection = self._connection
+        limit = WaitLimit(self._wait, f"{self._what} was not free")
         holder = self._holder or connection.process_name()
         arguments = self._name, self._ttl, self._count, holder.encode()
         backoff = Backoff(connection.random)
@@ -126,7 +128,8 @@ class Election:
     """Selects one leader among workers; see `Cluster.election`. It is not the leader of Raft."""
 
     def __init__(self, connection: Connection, name: str, ttl: float) -> None:
-        self._connection, self._name = connection, name
+        self._connection = connection
+        self._name = name
         self._ttl = Lock(connection, name, ttl, 1, None)._ttl  # it checks the arguments
 
     async def run(self, work: Callable[[Lease], Awaitable[R]], /, *, name: str = "") -> R:
@@ -185,7 +188,8 @@ class Election:
         return self._connection.watch(self._leaders(), timeout)
 
     async def _leaders(self) -> AsyncGenerator[str | None, None]:
-        connection, prefix = self._connection, f"{self._name}/".encode()
+        connection = self._connection
+        prefix = f"{self._name}/".encode()
         last: StoredKey | None = StoredKey(b"")
         while True:
             page = await connection.read_with_retries(Coordination.contenders, self._name)

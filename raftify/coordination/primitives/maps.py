@@ -132,7 +132,9 @@ class Map(Generic[V]):
     """Shared values with string keys; see `Cluster.map`. Reads are linearizable."""
 
     def __init__(self, connection: Connection, prefix: bytes, codec: JsonCodec[V]) -> None:
-        self._connection, self._prefix, self._codec = connection, prefix, codec
+        self._connection = connection
+        self._prefix = prefix
+        self._codec = codec
 
     def _key(self, key: str, argument: str = "key") -> bytes:
         return self._prefix + text(argument, key).encode()
@@ -258,7 +260,9 @@ class Map(Generic[V]):
         """
         start = self._key(prefix, "prefix")
         while True:
-            items, key, revision = list[Item[V]](), start, 0
+            items = list[Item[V]]()
+            key = start
+            revision = 0
             with suppress(RevisionCompacted):
                 while key:
                     revision, kvs, key = await self._connection.caller.read(
@@ -302,7 +306,8 @@ class Map(Generic[V]):
                 last_key = after.key
             else:
                 version = check_int("after", after)
-                start, last_key = version + 1, None
+                start = version + 1
+                last_key = None
             if version > await connection.read_with_retries(Coordination.current_revision):
                 raise ChangesLost(
                     f"the cluster has not reached version {version}, which may be from an earlier "

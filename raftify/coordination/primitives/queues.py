@@ -89,8 +89,11 @@ class Queue(Generic[V]):
         max_attempts: int,
         retry_delay: float,
     ) -> None:
-        self._connection, self._name, self._codec = connection, name, codec
-        self._prefix, self._what = prefix_of("queues", name), f"a job of the queue {name!r}"
+        self._connection = connection
+        self._name = name
+        self._codec = codec
+        self._prefix = prefix_of("queues", name)
+        self._what = f"a job of the queue {name!r}"
         self._max_attempts = check_int("max_attempts", max_attempts, 1)
         self._retry_delay = check_seconds("retry_delay", retry_delay)
         self._ready = self._range_of(b"ready/")
@@ -160,7 +163,8 @@ class Queue(Generic[V]):
         return _Taking(self._what, partial(self._take, ttl, wait, time_limit))
 
     async def _take(self, ttl: float, wait: float | None, time_limit: float | None) -> Job[V]:
-        connection, arguments = self._connection, (self._name, ttl, self._max_attempts)
+        connection = self._connection
+        arguments = (self._name, ttl, self._max_attempts)
         limit = WaitLimit(wait, f"the queue {self._name!r} had no item")
         backoff, max_delay = self._idle or (Backoff(connection.random), 0.0)
         # A single try always writes, because a read misses an item that has just become due.
@@ -180,7 +184,8 @@ class Queue(Generic[V]):
                 job._release("unused")  # the response has taken longer than `ttl`
             await self._wait_for_item(taken.revision, limit, max_delay)
             max_delay = backoff.next_delay()
-        job._attempt, job._retry_delay = taken.attempt, self._retry_delay
+        job._attempt = taken.attempt
+        job._retry_delay = self._retry_delay
         try:
             job._item = self._codec.decode(taken.value, taken.own.key)
         except Exception:
@@ -193,7 +198,8 @@ class Queue(Generic[V]):
 
     async def _wait_for_item(self, revision: int, limit: WaitLimit, max_delay: float) -> None:
         """Wait without a write. After a random delay, most workers see that the item is taken."""
-        connection, ready = self._connection, self._ready
+        connection = self._connection
+        ready = self._ready
         while True:
             async with limit.applied():
                 events = await connection.next_events(ready.key, ready.end, revision, _READ_PERIOD)

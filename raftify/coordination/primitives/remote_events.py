@@ -94,7 +94,8 @@ class RemoteEvents:
     def add(self, watch: RemoteWatch) -> None:
         if self._is_closed:
             raise NodeStopped("the connection to the cluster was closed")
-        watch.id, self._was_used = next(self._ids), True
+        watch.id = next(self._ids)
+        self._was_used = True
         self._watches[watch.id] = watch
         request = pb.WatchCreateRequest(
             key=watch.key,
@@ -111,7 +112,9 @@ class RemoteEvents:
         if self._watches.pop(watch.id, None):
             request = pb.WatchRequest(cancel_request={"watch_id": watch.id})
             self._requests.put_nowait(request.SerializeToString())
-        watch.id, watch.is_created, watch.fragments = 0, False, []
+        watch.id = 0
+        watch.is_created = False
+        watch.fragments = []
         watch.changed.set()
 
     def _reset(self, error: Exception | None = None) -> None:
@@ -149,7 +152,8 @@ class RemoteEvents:
         self._requests.put_nowait(_PROGRESS)
         # A member that is cut off from the leader ends the stream.
         metadata = (("hasleader", "true"),)
-        loop, silence = asyncio.get_running_loop(), asyncio.timeout(_MAX_SILENCE)
+        loop = asyncio.get_running_loop()
+        silence = asyncio.timeout(_MAX_SILENCE)
 
         def receive(data: bytes) -> None:
             if not silence.expired():
@@ -198,7 +202,8 @@ class RemoteEvents:
             watch.unread_bytes += len(data)
             if watch.fragments and not response.fragment:
                 watch.events += watch.fragments
-                watch.fragments, watch.start = [], watch.events[-1].current.mod_revision + 1
+                watch.fragments = []
+                watch.start = watch.events[-1].current.mod_revision + 1
                 watch.changed.set()
                 if watch.unread_bytes > _MAX_UNREAD_BYTES:
                     self._remove(watch)
@@ -209,7 +214,9 @@ class RemoteWatch:
 
     def __init__(self, source: RemoteEvents, key: bytes, end: bytes, start: int) -> None:
         self._source = source
-        self.key, self.end, self.start = key, end, start
+        self.key = key
+        self.end = end
+        self.start = start
         self.id = self.unread_bytes = 0
         self.is_created = False
         self.events: list[KeyEvent] = []
@@ -226,7 +233,9 @@ class RemoteWatch:
                 self._source.add(self)
             self.changed.clear()
             await self.changed.wait()
-        events, self.events, self.unread_bytes = self.events, [], 0
+        events = self.events
+        self.events = []
+        self.unread_bytes = 0
         return events
 
 
