@@ -1,10 +1,31 @@
 """LeaseManager: the context manager of locks and jobs. Each `with` block owns one lease.
 
-Python does not tell `__exit__` which block ends, and a block can end in another thread or task. A
-signal can also raise an exception in `__exit__` before its first line. One fact solves both
-problems: a `with` statement and an `ExitStack` look up `__exit__` directly before they call
-`__enter__`, and keep the result until the block ends. So each lookup returns a new function for a
-new `Block`, and the lease is renewed only while this function exists. See decision 44.
+A background task renews a lease until its block ends, so that end must never be missed or mistaken.
+There are two problems. Threads and tasks can share one `Lock`, and Python does not tell `__exit__`
+which block ends. The current thread is no answer, because a block can end in another thread or
+task. Also, a signal can raise an exception in `__exit__` before its first line. The lease would
+then be renewed forever.
+
+One fact solves both problems: a `with` statement and an `ExitStack` look up `__exit__` directly
+before they call `__enter__`, and keep the result until the block ends. So each lookup returns a new
+function for a new `Block`. This function is the *owner* of the block, and the lease is renewed only
+while the owner exists. `__aexit__` works in the same way. See decision 44.
+
+Example: a thread runs `with lock:`. The lookup creates block 1 and its function. `__enter__` finds
+block 1 in `_LOOKUP`, and acquires a lease for it. At the end, the function releases this lease. If
+a KeyboardInterrupt prevents the release, Python still frees the function. The next renewal sees
+that the block has no owner, and lets the lease expire.
+
+A *direct* call of `__enter__` has no such lookup. The manager itself then owns the block, and a
+direct call of `__exit__` ends it.
+
+Invariants:
+
+- The end of a block releases only the lease of this block. A forked process releases no lease of
+  its parent.
+- A block that was entered directly is the only open block of its manager.
+- A thread or task that enters a manager again inside its block gets ConfigError. It would otherwise
+  wait for itself.
 """
 
 from __future__ import annotations
@@ -31,8 +52,11 @@ class Block:
     """One use of a `LeaseManager`.
 
     Attributes:
-        owner: a weak reference to the object that can end the block.
-        runner: the same object for a block inside this one.
+        owner: a weak reference to the object that can end the block: its `__exit__` function, or
+            the manager after a direct call. None after the end of the block.
+        runner: the `_Runner` that has entered the block. A nested block has the same one.
+        lease: the lease, after it was acquired.
+        pid: the process that has created the block.
     """
 
     def __init__(self) -> None:
@@ -47,55 +71,82 @@ class Block:
 
 
 class _Runner(weakref.ref[Any]):
-    """A thread or a task in one context. Unlike plain weak references, two are never shared."""
+    """Identifies a thread or a task within one context of `contextvars`, to detect nested blocks.
+
+    This is a subclass because `weakref.ref` returns the same object for each reference to one
+    thread. Each context needs a different object.
+    """
 
 
 class _Lookup(threading.local):
-    #: That of the last lookup of `__exit__` in this thread.
+    """Passes a new `Block` from the lookup of `__exit__` to the call of `__enter__` after it."""
+
+    #: The block of the last lookup of `__exit__` in this thread, until `__enter__` takes it.
     block: Block | None = None
-    #: The code that has made this lookup, and the id of the object; None for a lookup in the class.
+    #: The code object that has made this lookup, and the id of the context manager. The id is None
+    #: for a lookup in the class, as `ExitStack` makes it.
     origin: tuple[object, int | None] = (None, None)
 
 
 _LOOKUP: Final = _Lookup()
-#: A thread of a pool runs unrelated blocks, but frameworks give each request a new context.
+#: The runner of the current context. The thread alone would not identify nested blocks, because a
+#: thread of a pool runs the blocks of unrelated requests. Frameworks give each request a new
+#: context.
 _RUNNER: Final[ContextVar[_Runner | None]] = ContextVar("runner", default=None)
 
 
 class _ExitMethod:
+    """A descriptor that returns a new function, for a new `Block`, at each lookup of the method."""
+
     def __init__(self, method: Callable[..., Any]) -> None:
         self._method = method
 
     def __get__(self, instance: object, _kind: object = None) -> Callable[..., Any]:
         block = _LOOKUP.block = Block()
         _LOOKUP.origin = sys._getframe(1).f_code, None if instance is None else id(instance)
-        # Unlike a bound method's object, a partial is in no frame that a traceback keeps.
+        # The owner must be freed when the block ends. A traceback keeps the frames of the call,
+        # with their arguments. The partial is in none of them; the object of a bound method would
+        # be.
         function = partial(self._method, *(() if instance is None else [instance]), _block=block)
         block.owner = weakref.ref(function)
         return function
 
 
 def exit_method(method: F) -> F:
-    """Decorate `__exit__` or `__aexit__`. It receives the argument `_block` for `_ending`."""
+    """Decorate `__exit__` or `__aexit__`, so that it receives its `Block` as `_block`.
+
+    The method must pass `_block` to `LeaseManager._ending`.
+    """
     return cast("F", _ExitMethod(method))
 
 
 class LeaseManager(Generic[L]):
-    """Its subclasses acquire a lease, and report the result of its release."""
+    """Base class of the context managers that hold a lease during their block.
+
+    A subclass implements `_acquire` and `_check_release`. `raftify.blocking` calls the other
+    private methods to provide the same blocks to threads.
+    """
 
     def __init__(self, what: str) -> None:
+        #: Names the lock or the job in messages.
         self._what = what
         #: The blocks that wait or run, by the id of their runner. Only the event loop changes it.
         self._blocks: dict[int, Block] = {}
-        #: The last block whose caller has not looked up `__exit__`. This object is its owner.
+        #: The last block that was entered by a direct call. It has no owner if it has ended.
         self._direct = Block()
 
     async def _acquire(self) -> L:
-        """Return a lease. After an exception, no lease is renewed."""
+        """Wait for the lock or the item, and return its lease.
+
+        If this raises an exception, no lease of this call may still be renewed.
+        """
         raise NotImplementedError
 
     async def _check_release(self, lease: L, *, has_failed: bool) -> None:
-        """Wait for the release. Raise its problem, unless the block has its own exception."""
+        """Wait for the release that has begun, and raise an error if the lease was lost.
+
+        With `has_failed`, the block has raised an exception, and this method must not replace it.
+        """
         raise NotImplementedError
 
     async def __aenter__(self) -> L:
@@ -108,20 +159,27 @@ class LeaseManager(Generic[L]):
             await self._check_release(block.lease, has_failed=error[1] is not None)
 
     def _new_block(self, entered: object, thread_or_task: object) -> Block:
-        """Return the block that begins. Only the enter method of `entered` may call it."""
+        """Return the block that begins: the block of the last lookup, or one for a direct call.
+
+        Only the `__enter__` or `__aenter__` of `entered` may call this, because it examines the
+        frame of that method's caller. `entered` is this manager or its blocking form.
+        """
         block, _LOOKUP.block = _LOOKUP.block, None
-        # `stack.push` also keeps the result of a lookup, but for a block that has already begun.
+        # The lookup belongs to this call only if the same code has made it for the same object. For
+        # example, `stack.push` also looks up `__exit__`, but for a block that has already begun.
         code = sys._getframe(2).f_code
         is_paired = _LOOKUP.origin in ((code, None), (code, id(entered)))
         if block is None or not is_paired or not block.has_owner():
             block = Block()
             block.owner = weakref.ref(self)
+        # A new task inherits the context of its creator, but needs a new runner.
         if (runner := _RUNNER.get()) is None or runner() is not thread_or_task:
             _RUNNER.set(runner := _Runner(thread_or_task))
         block.runner = runner
         return block
 
     async def _enter(self, block: Block) -> L:
+        """Check that `block` can begin, and acquire its lease."""
         if (outer := self._blocks.get(id(block.runner))) and outer.has_owner():
             raise ConfigError(
                 f"{self._what} is not reentrant, and this thread or task has entered it: pass its "
@@ -148,9 +206,13 @@ class LeaseManager(Generic[L]):
         return [block for block in [*self._blocks.values()] if block.has_owner()]
 
     def _ending(self, block: Block) -> Block | None:
-        """Return the block that ends, or None if this process holds no lease for it."""
+        """Return the block that ends, or None if this process holds no lease for it.
+
+        `block` belongs to the lookup of the `__exit__` function that was called.
+        """
         _LOOKUP.block = None
-        if block.lease is None or block.owner is None:  # a direct call
+        # This lookup has no open block, so `__exit__` was called directly.
+        if block.lease is None or block.owner is None:
             block = self._direct
             if not block.has_owner() and self._open_blocks():
                 raise ConfigError(

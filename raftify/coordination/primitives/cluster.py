@@ -34,9 +34,11 @@ class Cluster:
     """
 
     def __init__(self, backend: Backend, member: EmbeddedMember | None = None) -> None:
+        #: The member of `serve`, or None for `connect`.
         self._member = member
         self._backend = backend
         self._connection = Connection()
+        #: The context manager of the open connection, or None outside the `with` block.
         self._block: Any = None
 
     @property
@@ -51,7 +53,10 @@ class Cluster:
 
     @property
     def monitor(self) -> NodeMonitor:
-        """The health checks and the report of that member. Unlike `raft`, it exists at any time."""
+        """The health checks and the report of the member that `serve` runs.
+
+        Unlike `raft`, it is also available before the member has started.
+        """
         return self._own_member().monitor
 
     def _own_member(self) -> EmbeddedMember:
@@ -60,7 +65,9 @@ class Cluster:
         return self._member
 
     def _connect(self) -> AbstractAsyncContextManager[Any]:
-        return self._backend()  # `MemoryCluster` replaces this method
+        """Return the context manager that opens the backend."""
+        # `MemoryCluster` replaces this method, so that `connect` and `serve` reach its members.
+        return self._backend()
 
     async def __aenter__(self) -> Self:
         if self._block:
@@ -87,8 +94,8 @@ class Cluster:
             name: its part before the first "/" must not be `maps`, `queues` or `queue-timers`,
                 because maps and queues keep their keys there.
             ttl: seconds for which a holder keeps the lock after its last renewal.
-            count: the number of holders at a time. All clients must use the same one, because each
-                compares its own position with it.
+            count: the number of holders at a time. All clients must use the same number, because
+                the cluster does not store it: each client compares its position with its `count`.
             wait: maximum seconds to wait for other holders; 0 for one try, None for no limit.
         """
         return Lock(self._connection, _check_name(name), ttl, count, wait)
@@ -107,7 +114,8 @@ class Cluster:
         """Return a queue whose items have the type `item`, and are stored as JSON.
 
         Args:
-            max_attempts: an item that this object takes becomes a dead letter after so many.
+            max_attempts: the number of failed attempts after which an item becomes a dead letter.
+                The value of the worker that takes the item applies.
             retry_delay: seconds until an item returns after an exception in its block.
         """
         codec = JsonCodec(item)

@@ -1,4 +1,26 @@
-"""Connection: the calls, watches and background tasks that the primitives of a `Cluster` share."""
+"""Connection: the calls, watches and background tasks that the primitives of a `Cluster` share.
+
+A primitive does not know whether its process is a client or a member. While the connection is open,
+its `Backend` provides a caller for commands and queries, and a source of watches. The connection
+adds the rules that all primitives need when a call is cancelled or fails.
+
+- A request for a lock or an item creates a lease, whose id is only in the response. Example: a task
+  is cancelled while `request_lock` runs. Other clients would then wait for the TTL of a lease that
+  has no holder. So `acquire` gives each request a random name. A background task waits for the end
+  of the call, and withdraws the request by this name.
+- If a release fails with a temporary error, `release` repeats it in the background, until it
+  succeeds or the connection ends.
+- A waiter reads the state, watches for a change after that revision, and reads again. If its watch
+  fails or is refused, `try_watch` lets the waiter continue with the read. So a failed watch only
+  makes the waiter poll.
+
+Invariants:
+
+- After the end of the connection, `caller` and `events` raise NodeStopped, and all leases are
+  reported as lost.
+- The backend closes only after all tasks of `spawn` have ended. So a release that has begun can
+  complete its first attempt.
+"""
 
 from __future__ import annotations
 
@@ -31,28 +53,35 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import MAX_SECONDS, short_repr
 
+#: Opens the caller and the watches of a connection; see `start.py`.
 Backend = Callable[[], AbstractAsyncContextManager[tuple[StoreCaller, EventSource]]]
 
+#: Seconds for which a cancelled or failed wait for a lock waits for the removal of its key.
 RETRY_INTERVAL: Final = 0.1
+#: The shortest TTL in seconds.
 MIN_TTL: Final = 0.1
 #: Mean seconds between the reads that replace a refused watch.
 _POLL_INTERVAL: Final = 0.5
 #: Maximum seconds between two attempts of a release.
 _MAX_RELEASE_DELAY: Final = 2.0
-#: The name of the tasks that make the first attempt of a release.
+#: The name of the tasks that make the first attempt of a release; see `finish_releases`.
 RELEASE_TASK: Final = "raftify-release"
 LOGGER: Final = logging.getLogger("raftify")
 
 
 class Connection:
-    """Each function in `on_close` reports the loss of a lease, or ends attempts to release it."""
+    """The link between the primitives of one `Cluster` and its backend."""
 
     def __init__(self) -> None:
+        #: The parts of the open backend, or None while the connection is closed.
         self._backend: tuple[StoreCaller, EventSource] | None = None
         self._tasks: set[asyncio.Task[Any]] = set()
+        #: The functions to call at the end of the connection, as an ordered set. Each reports the
+        #: loss of a lease, or cancels the repetitions of a release.
         self.on_close: dict[Callable[[], object], None] = {}
         #: The `Renewal` of the leases with each TTL.
         self.renewals: dict[float, Any] = {}
+        #: Checks for all `ClusterWatch` objects that the cluster can still be reached.
         self._contact = Contact()
         #: The source of delays and request names. A `Random` would give all forked processes
         #: the same values.
@@ -62,6 +91,7 @@ class Connection:
 
     @asynccontextmanager
     async def open(self, backend: Backend) -> AsyncIterator[None]:
+        """Open the backend for the block. At its end, call `on_close`, and wait for all tasks."""
         async with backend() as opened:
             self._backend = opened
             try:
@@ -74,7 +104,10 @@ class Connection:
                     await asyncio.wait(self._tasks)
 
     def open_without_block(self, parts: tuple[StoreCaller, EventSource]) -> None:
-        """Allow calls before `open`, whose backend must provide the same `parts`."""
+        """Allow calls before `open`, for `blocking.connect`.
+
+        The backend of a later `open` must provide the same `parts`.
+        """
         self._backend = parts
 
     def _opened(self) -> tuple[StoreCaller, EventSource]:
@@ -93,7 +126,10 @@ class Connection:
     def spawn(
         self, work: Coroutine[Any, Any, R], name: str = "raftify-coordination"
     ) -> asyncio.Task[R]:
-        """Start a task for which the end of the connection waits. Its error can be ignored."""
+        """Start a task for which the end of the connection waits.
+
+        The task need not be awaited: a RaftifyError in it is not logged as an unhandled exception.
+        """
         task = asyncio.create_task(work, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._forget)
@@ -105,16 +141,22 @@ class Connection:
             task.result()
 
     async def acquire(self, what: str, command: Callable[..., R], *args: object) -> R:
-        """Run `request_lock` or `take`. Withdraw the request if its result reaches no caller."""
+        """Run `request_lock` or `take` with a random name as the last argument.
+
+        If this method raises or is cancelled, the request may still have created a lease. It is
+        then withdrawn in the background. `what` names the lock or the job in the log.
+        """
         caller = self.caller
         request = self.random.randbytes(REQUEST_BYTES)
 
         async def withdraw() -> None:
             await asyncio.wait([task])
+            # The lease can exist if the call has succeeded, or if its outcome is unknown.
             if task.cancelled() or isinstance(task.exception(), OutcomeUnknown | None):
                 attempt = partial(call, caller, Coordination.withdraw, request)
                 await self.release(f"a request for {what}", attempt)
 
+        # The call is a separate task, so that it continues if the caller is cancelled.
         task = self.spawn(call(caller, command, *args, request))
         try:
             await asyncio.wait([task])
@@ -125,9 +167,11 @@ class Connection:
             raise
 
     async def release(self, what: str, attempt: Callable[[], Awaitable[bool]]) -> bool:
-        """Return the result of the first attempt. After a temporary error, more attempts follow.
+        """Call `attempt`, and return its result or raise its error.
 
-        They have no time limit, because a lease does not expire while the cluster has no leader.
+        After a temporary error, a background task also repeats `attempt` until it succeeds or the
+        connection ends. The repetitions have no time limit, because a lease does not expire while
+        the cluster has no leader.
         """
 
         async def repeat() -> None:
@@ -159,14 +203,18 @@ class Connection:
         return ClusterWatch(values, self._contact, self._confirm_watches, timeout)
 
     async def _confirm_watches(self) -> None:
+        """Return when the leader has answered, and the member of the watches has its revision."""
         revision = await self.caller.read(Coordination.current_revision)
         await self.events.reach(revision)
 
     @asynccontextmanager
     async def try_watch(self, key: bytes, end: bytes, after: int) -> AsyncIterator[EventStream]:
-        """Watch after a revision. If the watch fails, end the block: the caller has to read again.
+        """Watch a range after the revision `after`. If the watch fails, end the block silently.
 
-        A refused watch says nothing about its keys. The read reports a permanent error.
+        The caller must then read the state again, because it may have missed events. After a
+        compaction, it can do so at once. After another error, such as too many watches, this method
+        first sleeps, so that the caller polls slowly. If the error is permanent, the read raises
+        it. NodeStopped is raised here.
         """
         try:
             with suppress(RevisionCompacted), self.events.watch(key, end, after + 1) as stream:
@@ -179,7 +227,10 @@ class Connection:
     async def next_events(
         self, key: bytes, end: bytes, after: int, seconds: float | None = None
     ) -> list[KeyEvent]:
-        """Wait up to `seconds` for events after a revision. Without any, the caller reads again."""
+        """Wait up to `seconds` for events in a range after the revision `after`.
+
+        The result is empty after a timeout or a failed watch. The caller must then read the state.
+        """
         events: list[KeyEvent] = []
         async with self.try_watch(key, end, after) as stream:
             with suppress(TimeoutError):
@@ -190,6 +241,7 @@ class Connection:
     async def read_with_retries(
         self, query: Callable[Concatenate[Coordination, P], R], *args: P.args, **kwargs: P.kwargs
     ) -> R:
+        """Run a query, and repeat it after each temporary error, without a time limit."""
         backoff = Backoff(self.random)
         while True:
             try:
@@ -206,7 +258,11 @@ async def call(
     *args: P.args,
     **kwargs: P.kwargs,
 ) -> R:
-    """Run a command. The primitives do not need its effect on the local member."""
+    """Run a command, and return its result.
+
+    LocalApplyPending counts as success: the leader has applied the command, and the primitives do
+    not need its effect on the local member.
+    """
     try:
         return await caller.call(command, *args, **kwargs)
     except LocalApplyPending as error:
@@ -215,16 +271,21 @@ async def call(
 
 
 async def finish_releases() -> None:
-    """Wait for the releases that have begun on this event loop. Their calls have a timeout."""
+    """Wait for the first attempt of each release that has begun on this event loop.
+
+    `raftify.blocking` calls this at the exit of the interpreter. The attempts have a timeout.
+    """
     if tasks := [task for task in asyncio.all_tasks() if task.get_name() == RELEASE_TASK]:
         await asyncio.wait(tasks)
 
 
 def is_temporary(error: RaftifyError) -> bool:
+    """Return True if a call that is safe to repeat can succeed later, after this error."""
     return is_retryable(error) or isinstance(error, OutcomeUnknown | Overloaded | QuotaExceeded)
 
 
 def check_seconds(name: str, value: object, minimum: float = 0) -> float:
+    """Return the argument `name`, or raise ConfigError if it is not a valid number of seconds."""
     is_bool = isinstance(value, bool)
     if is_bool or not isinstance(value, int | float) or not minimum <= value <= MAX_SECONDS:
         raise ConfigError(
@@ -234,7 +295,11 @@ def check_seconds(name: str, value: object, minimum: float = 0) -> float:
 
 
 class WaitLimit:
-    """The deadline of an argument `wait`. `problem` begins the message of WaitTimeout."""
+    """The deadline of an argument `wait`, which starts now. None means no deadline.
+
+    It limits only the waits for other clients, not the requests between them. So `wait=0` allows
+    one attempt. `problem` begins the message of WaitTimeout.
+    """
 
     def __init__(self, wait: float | None, problem: str) -> None:
         self._deadline = None if wait is None else asyncio.get_running_loop().time() + wait
@@ -248,6 +313,7 @@ class WaitLimit:
 
     @asynccontextmanager
     async def applied(self) -> AsyncIterator[None]:
+        """Raise WaitTimeout if the deadline has passed, or when it passes during the block."""
         if self._deadline is not None and self._deadline <= asyncio.get_running_loop().time():
             raise WaitTimeout(self._message)
         try:

@@ -1,4 +1,28 @@
-"""Lease: renews the lease of a lock, an election or a job, and reports its loss."""
+"""Lease: renews the lease of a lock, an election or a job, and reports its loss.
+
+The cluster ends a lease one TTL after its last renewal, and gives the lock to the next client. The
+holder must notice the loss before that, even if it cannot reach the cluster. So the client has a
+local deadline, `LeaseValidity`: 99 % of the TTL, counted from the *sending* of the last request
+that succeeded. The cluster counts from a later moment, when the leader appends this request.
+
+Example: the TTL is 10 s, and the lock was requested at second 0. It is valid until second 9.9. A
+renewal is sent at second 3, and its response arrives at second 4. The lease is then valid until
+second 12.9. If no further renewal succeeds, `Lease.lost` is set at that time.
+
+One `Renewal` task renews all leases of a connection that have the same TTL, in batches. A lease
+ends in this process at the first of these events:
+
+- Its local deadline passes. Time in which the machine was suspended counts, too.
+- A renewal or the watch of its key shows that the cluster has deleted the lease or the key.
+- Its block ends. The lease is then also released in the cluster.
+- Its block loses its owner (see `blocks.py`), a job reaches its `time_limit`, or the connection
+  ends. The holder may still run, so the lease is not released. It expires.
+
+Invariants:
+
+- Only a successful renewal extends the local deadline. An unknown outcome does not.
+- An ended lease is never renewed again, and `lost` stays set.
+"""
 
 from __future__ import annotations
 
@@ -22,15 +46,17 @@ from raftify.errors import NodeStopped, RaftifyError
 
 E = TypeVar("E", asyncio.Event, threading.Event)
 
-#: The part of the TTL on which a client relies. The leader's clock can be faster than its own.
+#: The part of the TTL on which a client relies. The leader's clock can be faster than the client's.
 _DRIFT_FACTOR: Final = 0.99
-#: Seconds between the checks for a system suspend, during which the loop's timers stand still.
+#: Seconds between the checks for a system suspend. The timers of the event loop stand still during
+#: a suspend, so a single timer for the deadline would be late.
 _CHECK_INTERVAL: Final = 0.25
-#: A smaller difference between the two clocks comes from reading them one after the other.
+#: The shortest suspend that counts, in seconds. A smaller difference between the two clocks comes
+#: from reading them one after the other.
 _MIN_SUSPEND: Final = 0.1
-#: A lock that is released within these seconds needs no watch.
+#: Seconds until a lease begins to watch its key. A lock that is released earlier needs no watch.
 _WATCH_DELAY: Final = 0.05
-#: The leases of one write.
+#: The maximum number of leases in one `renew_leases`, so that it stays below `MAX_VALUES`.
 _BATCH: Final = MAX_VALUES // 2
 
 
@@ -53,7 +79,10 @@ def _suspended_seconds() -> float:
 
 
 class LeaseValidity:
-    """The time for which a request that is sent now keeps a lease of `ttl` seconds."""
+    """The local deadline of a lease of `ttl` seconds.
+
+    Create it before sending the request that grants or renews the lease.
+    """
 
     def __init__(self, ttl: float) -> None:
         self.ttl = ttl
@@ -61,19 +90,25 @@ class LeaseValidity:
         self._suspended = _suspended_seconds()
 
     def remaining(self) -> float:
+        """Return the seconds until the deadline. The result is negative after the deadline."""
         suspended = _suspended_seconds() - self._suspended
         seconds = self._end - asyncio.get_running_loop().time()
         return seconds - suspended if suspended > _MIN_SUSPEND else seconds
 
 
 class Renewal:
-    """Renews all leases of a connection that have one TTL, in batches. It ends with them."""
+    """A task that renews all leases of a connection that have one TTL. It ends with the last one.
+
+    When any lease has less than 70 % of its TTL left, all are renewed. So thousands of leases need
+    only a few log entries.
+    """
 
     def __init__(self, connection: Connection, ttl: float) -> None:
         self._connection = connection
         self._ttl = ttl
+        # A call that hangs must leave time for another attempt before the deadline.
         self._caller = connection.caller.with_timeout(ttl / 3)
-        #: The leases with their ids.
+        #: The leases, each with its id in the store.
         self.leases: dict[Lease, int] = {}
         self._task = connection.spawn(self._run())
         connection.renewals[ttl] = self
@@ -91,9 +126,15 @@ class Renewal:
                 items = [*self.leases.items()]
                 batches = (items[i : i + _BATCH] for i in range(0, len(items), _BATCH))
                 await asyncio.gather(*(self._renew(dict(batch)) for batch in batches))
-            await asyncio.sleep(self._ttl / 20)  # a new lease can be due before the others
+            # Check often: a failed renewal must be repeated, and a new lease can be due earlier.
+            await asyncio.sleep(self._ttl / 20)
 
     async def _renew(self, leases: dict[Lease, int]) -> None:
+        """Renew one batch. Extend the renewed leases, and end those that no longer exist.
+
+        After an error, the leases keep their deadlines, and `_run` tries again. NodeStopped ends
+        them at once, because no later renewal can succeed.
+        """
         validity = LeaseValidity(self._ttl)
         try:
             renewed = {*await call(self._caller, Coordination.renew_leases, [*leases.values()])}
@@ -118,47 +159,57 @@ class Lease:
         self, connection: Connection, what: str, own: StoredKey, validity: LeaseValidity
     ) -> None:
         self._connection = connection
+        #: The key that the lease holds: that of a contender, or that of a taken item.
         self._own = own
         self._validity = validity
         self._what = f"{what} with token {self.token}"
         self._caller = connection.caller
         self._pid = os.getpid()
         self._loop = asyncio.get_running_loop()
+        #: Tells whether the block can still end. It is always True before the block begins.
         self._has_owner: Callable[[], bool] = lambda: True
+        #: The first attempt of the release, after it has begun.
         self._releasing: asyncio.Task[bool] | None = None
-        #: For how many more seconds the lease was valid at its release.
+        #: For how many more seconds the lease was valid at its release. 0 if it was already lost.
         self._spare_seconds = 0.0
         self._lost = asyncio.Event()
+        #: The `lost` of the blocking form.
         self._lost_for_threads = threading.Event()
+        #: The timeout by which `_end` cancels the block of `_until_lost`.
         self._scope: asyncio.Timeout | None = None
         self._renewal = connection.renewals.get(validity.ttl) or Renewal(connection, validity.ttl)
         self._renewal.leases[self] = own.lease
-        #: Optimized: a short block needs only timers, which cost far less than tasks.
+        #: The tasks and timers that `_end` cancels. Optimized: the watch begins as a timer, which
+        #: costs far less than a task, so a short block starts no watch.
         self._tasks: list[asyncio.Task[None] | asyncio.TimerHandle] = [
             self._loop.call_later(_WATCH_DELAY, self._start_watch)
         ]
+        #: The timer of the next check of the local deadline.
         self._expiry = self._loop.call_later(validity.remaining(), self._expire)
         connection.on_close[self._end] = None
 
     @property
     def token(self) -> int:
-        """The fencing token. A later request has a higher one.
+        """The fencing token: a number that is higher for each later request.
 
-        With `count=1`, so does each later holder. The holders of a semaphore can enter in another
-        order, and a lower token can stay valid. Do not use their tokens for fencing.
+        With `count=1`, each later holder also has a higher token. The holders of a semaphore can
+        enter in another order, and a lower token can stay valid. Do not use their tokens for
+        fencing.
         """
         return self._own.create_revision
 
     @property
     def lost(self) -> asyncio.Event:
-        """Is set before the lease expires, soon after its key is deleted, and at the block's end.
+        """An event that is set when the lease can no longer be relied on.
 
-        A frozen process sees it too late. Only `token` protects other systems in that case. In a
-        forked process it is set, because only the parent holds the lease.
+        It is set before the lease expires, soon after its key is deleted, and at the end of the
+        block. A frozen process sees it too late. Only `token` protects other systems in that case.
+        In a forked process it is set, because only the parent holds the lease.
         """
         return self._in_process(self._lost)
 
     def _in_process(self, lost: E) -> E:
+        """Return `lost`. In a forked process, return a new event of its type that is set."""
         if self._pid != os.getpid():
             (lost := type(lost)()).set()
         return lost
@@ -167,6 +218,7 @@ class Lease:
         return not self._lost.is_set() and self._validity.remaining() > 0
 
     def _end(self) -> None:
+        """Report the lease as lost, and stop its renewal and its tasks. This sends no request."""
         self._lost.set()
         self._lost_for_threads.set()
         self._connection.on_close.pop(self._end, None)
@@ -193,7 +245,10 @@ class Lease:
             self._releasing = self._connection.spawn(release, RELEASE_TASK)
 
     async def _released(self, timeout: float | None = None) -> asyncio.Task[bool]:
-        """Wait for the first attempt of the release. Its result is False if the key was gone."""
+        """Wait up to `timeout` seconds for the first attempt of the release, and return its task.
+
+        The result of the task is False if the cluster had already deleted the key.
+        """
         assert self._releasing is not None
         await asyncio.wait([self._releasing], timeout=timeout)
         return self._releasing
@@ -212,11 +267,17 @@ class Lease:
             self._scope = None
 
     def _begin_block(self, has_owner: Callable[[], bool]) -> None:
+        """Renew the lease only while `has_owner` returns True, and begin to check for a suspend."""
         self._has_owner = has_owner
-        # With many waiters, the checks for a suspend would cost too much before their turn.
+        # A waiter makes no such checks. It relies on nothing yet, and there can be thousands.
         self._expire(_CHECK_INTERVAL)
 
     def _expire(self, interval: float = math.inf) -> None:
+        """End the lease if its deadline has passed.
+
+        Otherwise check again at the deadline, or after `interval` seconds if that is earlier. A
+        renewal does not change the timer, so the check can find a later deadline.
+        """
         self._expiry.cancel()
         if self._lost.is_set() or (seconds := self._validity.remaining()) <= 0:
             self._end()
@@ -227,11 +288,13 @@ class Lease:
         self._tasks.append(self._connection.spawn(self._watch()))
 
     async def _watch(self) -> None:
+        """End the lease when its key is deleted or gets another lease, for example by `etcdctl`."""
         connection = self._connection
         key = self._own.key
         revision = self.token
         kvs: tuple[StoredKey, ...] = (self._own,)
-        with suppress(RaftifyError):  # without reads, a deletion would remain unnoticed
+        # A permanent error also ends the lease, because a deletion could no longer be noticed.
+        with suppress(RaftifyError):
             while kvs and (kvs[0].create_revision, kvs[0].lease) == (self.token, self._own.lease):
                 if events := await connection.next_events(key, b"", revision):
                     revision = events[-1].current.mod_revision

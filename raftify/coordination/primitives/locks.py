@@ -1,4 +1,26 @@
-"""Lock and Election. Contenders get their turn in the order in which their keys were created."""
+"""Lock and Election. Contenders get the lock in the order in which their keys were created.
+
+A client requests a lock with one command, which creates a key with a new lease. The first `count`
+keys of a lock are its holders, and the later keys are its waiters. A waiter already renews its
+lease, so the key of a dead waiter expires like that of a dead holder.
+
+Example: the tokens 7, 8 and 9 request a lock with `count=1`. Token 7 holds it at once. Token 9
+watches only the key of token 8, so the release of token 7 wakes only token 8. If token 8 gives up
+instead, token 9 reads its position again, and then watches token 7.
+
+A waiter that loses its lease requests the lock again, at the end of the order. If a holder loses
+its lease, its block is not interrupted: `Lease.lost` is set, and the end of the block raises
+LeaseLost.
+
+An election is a lock whose holder is the leader, with the worker's name as the value of its key.
+Unlike a lock, `Election.run` cancels its work when the lease is lost, and campaigns again.
+
+Invariants:
+
+- A block begins only if the store has confirmed the position as a holder, and the lease is still
+  valid.
+- A wait that fails or is cancelled releases its key.
+"""
 
 from __future__ import annotations
 
@@ -57,7 +79,7 @@ class Lock(LeaseManager[Lease]):
         self._ttl = check_seconds("ttl", ttl, MIN_TTL)
         self._count = check_int("count", count, 1)
         self._wait = None if wait is None else check_seconds("wait", wait)
-        #: The value of the key. Without it, the key names the process.
+        #: The value of the key. If it is empty, the key has the host name and the process id.
         self._holder = ""
         super().__init__(f"the lock {name!r}")
 
@@ -77,16 +99,22 @@ class Lock(LeaseManager[Lease]):
                         await self._wait_for_turn(lease, position)
             except BaseException:
                 lease._release("unused")
+                # Wait briefly, so that the key is usually gone when the caller gets the exception.
+                # A slower release continues in the background.
                 await lease._released(RETRY_INTERVAL)
                 raise
             if lease._is_valid():
                 return lease
             lease._release("unused")
             LOGGER.warning("lost its place among the waiters for %s", lease._what)
-            await limit.sleep(backoff.next_delay(self._ttl))  # an overload can be the reason
+            # The delay grows, because an overloaded cluster can be the reason for the loss.
+            await limit.sleep(backoff.next_delay(self._ttl))
 
     async def _check_release(self, lease: Lease, *, has_failed: bool) -> None:
         if lease._spare_seconds:
+            # The lease was valid until the end of the block. So the lock was lost only if the
+            # release finds no key. A failed or slow release is no loss, and continues in the
+            # background.
             attempt = await lease._released(lease._spare_seconds)
             if not attempt.done() or attempt.cancelled() or attempt.exception() or attempt.result():
                 return
@@ -98,6 +126,7 @@ class Lock(LeaseManager[Lease]):
             )
 
     async def _wait_for_turn(self, lease: Lease, position: LockPosition | None) -> None:
+        """Wait until the contender is a holder. End `lease` if its key was deleted."""
         while position and position.blockers:
             await self._connection.next_events(*position.blockers, position.revision)
             position = await self._connection.read_with_retries(
@@ -108,7 +137,10 @@ class Lock(LeaseManager[Lease]):
 
 
 class _Term(Lock):
-    """The lock of an election. A temporary error and the loss of the lease cause no exception."""
+    """The lock for one period of leadership in an `Election`.
+
+    Unlike `Lock`, it repeats its request after a temporary error, and never raises LeaseLost.
+    """
 
     async def _acquire(self) -> Lease:
         while True:
@@ -142,7 +174,7 @@ class Election:
             name: what `leader` returns for this worker; by default its host name and process id.
 
         Raises:
-            Exception: that of `work`.
+            Exception: the exception that `work` has raised.
             RaftifyError: a permanent error; see `Cluster`.
         """
         if not callable(work):
@@ -155,6 +187,7 @@ class Election:
                         "`run` needs an `async def` function; or use raftify.blocking"
                     )
                 result: R = await running
+                # If the lease was lost just before `work` returned, the worker campaigns again.
                 if lease._is_valid():
                     return result
 
@@ -188,18 +221,28 @@ class Election:
         return self._connection.watch(self._leaders(), timeout)
 
     async def _leaders(self) -> AsyncGenerator[str | None, None]:
+        """Yield the current leader, and then the leader after each revision that changes it.
+
+        It reads all contenders once, and updates this copy from their events. So it also reports a
+        leader that has existed only for a short time. After a failed watch, it reads them again.
+        """
         connection = self._connection
         prefix = f"{self._name}/".encode()
+        # No key is empty, so the first leader, or None, differs from this value.
         last: StoredKey | None = StoredKey(b"")
         while True:
             page = await connection.read_with_retries(Coordination.contenders, self._name)
+            # The dict keeps the order of the tokens, so its first key is the leader.
             contenders = {kv.key: kv for kv in page.kvs}
             async with connection.try_watch(prefix, prefix_end(prefix), page.revision) as stream:
+                # The writes of each new revision. The first group is empty, so that the loop
+                # reports the leader that was read.
                 revisions: list[list[StoredKey]] = [[]]
                 while True:
                     for writes in revisions:
                         for kv in writes:
                             contenders[kv.key] = kv
+                            # The key was deleted, or is not a contender of this election.
                             if lock_of(kv) != prefix:
                                 del contenders[kv.key]
                         if (leader := next(iter(contenders.values()), None)) != last:

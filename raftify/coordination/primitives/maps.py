@@ -1,4 +1,17 @@
-"""Map: typed values in the keys below a prefix."""
+"""Map: typed values in the keys below a prefix.
+
+The entry "a" of the map "settings" is the key `maps/settings/a` of the store, with its value as
+JSON. Its *version* is the revision of its last write. A version is never used again for this key,
+even after a deletion, so a write with `if_version` detects each change. `update` builds on this: it
+reads version 7, computes the new value in the client, and writes it if the version is still 7.
+Otherwise it sleeps and tries again.
+
+`snapshot` reads a large map in pages, all at the revision of the first page. `watch` continues
+after this revision, so the two together miss no change.
+
+A bad value would make each reader fail. So `JsonCodec` checks before a write that the value has the
+declared type, and that a reader gets the same data back.
+"""
 
 from __future__ import annotations
 
@@ -32,13 +45,17 @@ D = TypeVar("D")
 
 #: Maximum seconds between two attempts of `update`.
 _MAX_UPDATE_DELAY: Final = 2.0
-#: The store accepts 1.5 MiB, including the key.
+#: The limit for a value as JSON. The store accepts 1.5 MiB, which must also contain the key.
 _MAX_VALUE_BYTES: Final = 1_500_000
 
 
 @dataclass(frozen=True)
 class Item(Generic[V]):
-    """An entry of a `Map`. `version` grows with each write, also after a deletion, with gaps."""
+    """An entry of a `Map`.
+
+    `version` grows with each write of the key, but not in steps of 1. It also keeps growing after
+    the key was deleted and set again.
+    """
 
     key: str
     value: V
@@ -72,13 +89,18 @@ def _decode_date(kind: Any, text: str) -> object:
 
 
 def _unordered(plain: object) -> object:
+    """Return parsed JSON with all dicts and lists sorted, for a comparison that ignores order."""
     if isinstance(plain, dict):
         return {key: _unordered(plain[key]) for key in sorted(plain)}
     return sorted(map(_unordered, plain), key=repr) if isinstance(plain, list) else plain
 
 
 def _check_unchanged(data: bytes, decoded: object) -> None:
-    """The decoder omits unknown fields, and runs `__post_init__` again. A set has no order."""
+    """Raise ValueError unless `decoded`, which was read from `data`, has the same JSON content.
+
+    The content can differ because the decoder omits unknown fields, and runs `__post_init__` again.
+    The order is ignored, because a set is written as a list in any order.
+    """
     if (again := msgspec.json.encode(decoded, enc_hook=_encode_date)) != data:
         written, read = (_unordered(json.loads(each, parse_int=float)) for each in (data, again))
         if written != read:
@@ -90,7 +112,9 @@ class JsonCodec(Generic[V]):
 
     def __init__(self, kind: type[V]) -> None:
         try:
-            msgspec.json.schema(kind, schema_hook=_check_date)  # the decoder accepts any class
+            # The decoder accepts any class. Creating a schema fails for a type that JSON cannot
+            # hold.
+            msgspec.json.schema(kind, schema_hook=_check_date)
             self._decoder = msgspec.json.Decoder(kind, dec_hook=_decode_date)
         except (TypeError, NameError, SyntaxError, ValueError):  # msgspec 0.19 compiles a str
             raise ConfigError(
@@ -98,13 +122,22 @@ class JsonCodec(Generic[V]):
             ) from None
 
     def encode(self, value: V) -> bytes:
+        """Return `value` as JSON.
+
+        Raises:
+            ConfigError: the value does not have the declared type, or a reader would get other
+                data.
+            ProposalTooLarge: the JSON exceeds `_MAX_VALUE_BYTES`.
+        """
         decoder = self._decoder
         to_plain = partial(msgspec.to_builtins, value, str_keys=True, enc_hook=_encode_date)
         try:
             data = msgspec.json.encode(value, enc_hook=_encode_date)
+            # Unequal objects can still have the same data, such as a tuple that is read as a list.
             if (decoded := decoder.decode(data)) != value:
                 _check_unchanged(data, decoded)
-            # In JSON, bytes would pass for a string, and infinity for None.
+            # The decoder cannot notice two errors. JSON has bytes as a base64 string, which a `str`
+            # accepts. It has infinity and NaN as null, which an optional type accepts.
             plain = to_plain(builtin_types=(bytes, bytearray))
             msgspec.convert(plain, decoder.type, str_keys=True, dec_hook=decoder.dec_hook)
             if b"null" in data:
@@ -119,6 +152,7 @@ class JsonCodec(Generic[V]):
         return data
 
     def decode(self, data: bytes, key: bytes) -> V:
+        """Return the value in `data`, or raise ConfigError. `key` is for the error message."""
         try:
             return self._decoder.decode(data)
         except (ValueError, RecursionError, msgspec.MsgspecError) as error:
@@ -148,6 +182,7 @@ class Map(Generic[V]):
     async def _write(
         self, key: str, data: bytes | None, ttl: float | Literal["keep"], if_version: int | None
     ) -> int:
+        """Run `Coordination.write_item`. Return the new version, or 0 if nothing was changed."""
         if if_version is not None:
             check_int("if_version", if_version)
         caller = self._connection.caller
@@ -209,7 +244,7 @@ class Map(Generic[V]):
 
         Raises:
             WaitTimeout: each attempt within `wait` had a conflict. Nothing was written.
-            Exception: that of `change`. Nothing was written.
+            Exception: the exception that `change` has raised. Nothing was written.
             RaftifyError: see `Cluster`.
         """
         check_plain_function(change)
@@ -222,7 +257,11 @@ class Map(Generic[V]):
     async def _begin_update(
         self, key: str, wait: float | None
     ) -> Callable[[Item[V] | None, V], Awaitable[bool]]:
-        """Return a function for one attempt. After a conflict, it sleeps and returns False."""
+        """Return the function that writes one attempt of `update`, which the blocking form shares.
+
+        The function takes the item that was read and the new value. It returns True if it has
+        written the value. After a conflict, it sleeps and returns False, or raises WaitTimeout.
+        """
         wait = None if wait is None else check_seconds("wait", wait)
         limit = WaitLimit(wait, f"other writers prevented the update of the key {key!r}")
         backoff = Backoff(self._connection.random)
@@ -253,7 +292,9 @@ class Map(Generic[V]):
         return (await self.snapshot(prefix=prefix))[0]
 
     async def snapshot(self, *, prefix: str = "") -> tuple[list[Item[V]], int]:
-        """Return the result of `items`, and the version `after` which `watch` continues it.
+        """Return the result of `items`, and the version of the store at that moment.
+
+        Pass this version to `watch` as `after`, to receive all later changes.
 
         Raises:
             RaftifyError: see `Cluster`.
@@ -263,6 +304,7 @@ class Map(Generic[V]):
             items = list[Item[V]]()
             key = start
             revision = 0
+            # If the revision of the first page is compacted before the last page, start again.
             with suppress(RevisionCompacted):
                 while key:
                     revision, kvs, key = await self._connection.caller.read(
@@ -280,7 +322,7 @@ class Map(Generic[V]):
 
         Args:
             after: the last `Event` of an earlier watch, or a version from `snapshot` or `set`.
-                Do not pass the version of an event: the next events can have the same one.
+                Do not pass `event.version`: the next events can have the same version.
                 By default, the watch begins with the iteration, not with this call.
             timeout: seconds for which the watch waits without a cluster; None for no limit.
 
@@ -296,12 +338,15 @@ class Map(Generic[V]):
     async def _events(
         self, key: bytes, after: Event[V] | int | None
     ) -> AsyncGenerator[Event[V], None]:
+        """Yield the events of `watch` for the store's keys that begin with `key`."""
         connection = self._connection
         if after is None:
             start = await connection.read_with_retries(Coordination.current_revision) + 1
             last_key = None
         else:
             if isinstance(after, Event):
+                # One revision can change several keys, and the reader may have seen only some. So
+                # read this revision again, and skip its events up to `last_key`.
                 start = version = check_int("after.version", after.version, 1)
                 last_key = after.key
             else:

@@ -1,4 +1,25 @@
-"""Queue: delivers each item until a worker acknowledges it."""
+"""Queue: delivers each item until a worker acknowledges it.
+
+A worker can die at any time, so taking an item does not remove it. `take` gives the item a lease,
+which is renewed like that of a lock. The end of the `with` block acknowledges the item, and only
+this deletes it. If the block raises or the lease expires, the item returns to the queue, or becomes
+a dead letter after its last attempt. `store/state.py` has these commands and their keys. This
+module is the client's side.
+
+Each `take` is a log entry, even if it finds no item. So a worker that has found no item does not
+repeat the command. It watches the queue's ready keys, and reads their number every 5 s.
+
+Example: 100 workers wait, and one item arrives. All send `take`, and 99 find nothing. At the next
+item, each of these 99 first sleeps for a random time, and then reads whether an item is still
+ready. Most see none, and write nothing. The range of the random time grows with each failed `take`,
+up to 0.5 s. A worker that gets an item begins again without a delay.
+
+Invariants:
+
+- A block begins only with a valid lease and a decoded item. An item that cannot be decoded counts
+  as a failed attempt, and `take` raises the error.
+- A block that ends normally raises an error unless the cluster has confirmed the acknowledgement.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +46,8 @@ from raftify.coordination.store.state import Coordination, prefix_of
 from raftify.errors import ConfigError, LeaseLost, OutcomeUnknown, Rejected
 from raftify.errors.arguments import check_int, text
 
-#: Seconds between the reads of a waiting worker. Unlike its watch, they fail without a cluster.
+#: Seconds between the reads of a waiting worker. Its watch would wait forever without a cluster,
+#: but a read fails, so `take` reports the loss of the cluster.
 _READ_PERIOD: Final = 5.0
 
 
@@ -96,11 +118,15 @@ class Queue(Generic[V]):
         self._what = f"a job of the queue {name!r}"
         self._max_attempts = check_int("max_attempts", max_attempts, 1)
         self._retry_delay = check_seconds("retry_delay", retry_delay)
+        #: The request that counts the ready items.
         self._ready = self._range_of(b"ready/")
-        #: The backoff and the delay of the last `take`, if it found no item.
+        #: The backoff and the longest random delay in seconds, if the last `take` command found no
+        #: item. With it, a worker that calls `take(wait=...)` in a loop does not write for each
+        #: call.
         self._idle: tuple[Backoff, float] | None = None
 
     def _range_of(self, part: bytes) -> Range:
+        """Return the request that counts the keys in a part of this queue, such as `ready/`."""
         return Range(self._prefix + part, prefix_end(self._prefix + part), count_only=True)
 
     @property
@@ -141,7 +167,7 @@ class Queue(Generic[V]):
 
         The lease of the job is renewed, so the block can take any time. An exception in the block
         returns the item, and counts as an attempt. A cancellation, KeyboardInterrupt or SystemExit
-        returns it at once, and uses no attempt for the first ten times.
+        returns the item at once. For each item, the first ten such stops use no attempt.
 
         Args:
             ttl: seconds until the item returns after the last renewal, if its worker has died.
@@ -163,11 +189,13 @@ class Queue(Generic[V]):
         return _Taking(self._what, partial(self._take, ttl, wait, time_limit))
 
     async def _take(self, ttl: float, wait: float | None, time_limit: float | None) -> Job[V]:
+        """Wait for an item, and return its job with a valid lease."""
         connection = self._connection
         arguments = (self._name, ttl, self._max_attempts)
         limit = WaitLimit(wait, f"the queue {self._name!r} had no item")
         backoff, max_delay = self._idle or (Backoff(connection.random), 0.0)
-        # A single try always writes, because a read misses an item that has just become due.
+        # The queue was empty, so read before writing. With `wait=0`, always send the command: it
+        # also finds a delayed item that has just become due, which a read would miss.
         if self._idle and wait != 0:
             found = await connection.caller.read(Coordination.range, self._ready)
             if not found.total:
@@ -197,7 +225,11 @@ class Queue(Generic[V]):
         return job
 
     async def _wait_for_item(self, revision: int, limit: WaitLimit, max_delay: float) -> None:
-        """Wait without a write. After a random delay, most workers see that the item is taken."""
+        """Wait without a write until an item may be ready. The queue was empty at `revision`.
+
+        After an event, sleep for a random time of up to `max_delay` seconds, and read the queue.
+        Most waiting workers then see that another worker has taken the item, and continue to wait.
+        """
         connection = self._connection
         ready = self._ready
         while True:

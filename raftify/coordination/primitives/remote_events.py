@@ -1,4 +1,25 @@
-"""RemoteEvents: the watches of a client, on one stream of the etcd API."""
+"""RemoteEvents: the watches of a client, on one stream of the etcd API.
+
+A client's watches must continue without a gap when their member fails. All of them share one Watch
+stream to one member. Each watch keeps `start`, the next revision that it needs. When the stream
+fails, the client opens one to another member, and each watch registers again from its `start`.
+
+Example: a watch has received revision 40, and its keys then do not change for hours. Revision 41 is
+compacted meanwhile, so the watch could not resume there. Therefore the client sends a *progress
+request* every 5 s. The response "revision 900" means that all watches of the stream have all their
+events up to 900, and `start` becomes 901. These responses also show that the member works: after
+15 s without any response, the client changes to another member.
+
+A watch registers only when its reader waits in `next`. If more than 1 MiB of its events are unread,
+the watch cancels its registration, and registers again after the reader has taken them. So a slow
+reader does not block the stream or fill the memory. A stream without watches ends.
+
+Invariants:
+
+- A reader gets each event once and in order, in complete revisions, or an error.
+- Each registration has a new id, so late responses for an earlier registration are ignored.
+- At most one progress request has no response.
+"""
 
 from __future__ import annotations
 
@@ -27,15 +48,17 @@ from raftify.raft.config import Config
 from raftify.raft.transport.services import decode_protobuf, run_stream
 
 _METHOD: Final = "/etcdserverpb.Watch/Watch"
-#: A watch with more unread bytes pauses, and later receives its events from the history.
+#: A watch with more unread bytes cancels its registration. It later resumes from the history.
 _MAX_UNREAD_BYTES: Final = 1 << 20
-#: Seconds between two requests for the revision, from which idle watches can resume. Each costs
-#: the member about as much as a write. A stream without a watch for this time ends.
+#: Seconds between two progress requests. Each costs the member about as much as a write. A stream
+#: that has had no watch between two responses ends.
 _PROGRESS_INTERVAL: Final = 5.0
-#: Seconds without a response after which the watches move to another member. gRPC answers pings
-#: also while the event loop of a member is blocked.
+#: Seconds without a response after which the watches move to another member. The pings of gRPC are
+#: not sufficient, because gRPC answers them even while the event loop of the member is blocked.
 _MAX_SILENCE: Final = 15.0
+#: The limit for the two keys of a watch together. It keeps the request below `MAX_REQUEST_BYTES`.
 _MAX_RANGE_BYTES: Final = 1 << 20
+#: Seconds before the next stream after a failure, and between the checks of `reach`.
 _RETRY_INTERVAL: Final = 0.1
 _PROGRESS: Final = pb.WatchRequest(progress_request={}).SerializeToString()
 
@@ -45,21 +68,23 @@ class _Unused(Exception):
 
 
 class RemoteEvents:
-    """Implements `EventSource`. After a failure, the watches continue on another member."""
+    """The `EventSource` of a client. It opens its stream when the first watch registers."""
 
     def __init__(self, client: RaftServiceClient, config: Config) -> None:
         self._client = client
         self._config = config
         self._ids = itertools.count(1)
-        #: The watches on the current stream. Each registration has a new id.
+        #: The registered watches, by the id of their registration.
         self._watches: dict[int, RemoteWatch] = {}
+        #: The encoded requests that the stream has not sent yet.
         self._requests: asyncio.Queue[bytes] = asyncio.Queue()
         self._task: asyncio.Task[None] | None = None
-        #: The timer of the next progress request; None while one has no response.
+        #: The timer of the next progress request. None while a request has no response, or without
+        #: a stream.
         self._progress: asyncio.TimerHandle | None = None
         #: The highest revision in a response.
         self._revision = 0
-        #: A watch was added since the last progress response.
+        #: True if a watch has registered since the last progress response.
         self._was_used = False
         self._is_closed = False
 
@@ -74,11 +99,13 @@ class RemoteEvents:
             self._remove(watch)
 
     async def reach(self, revision: int) -> None:
+        """Request progress until a response has `revision`. Without a stream, return at once."""
         while self._revision < revision and self._task and not self._task.done():
             self._request_progress()
             await asyncio.sleep(_RETRY_INTERVAL)
 
     def _request_progress(self) -> None:
+        """Send a progress request now, unless an earlier one still has no response."""
         if self._progress is not None:
             self._progress.cancel()
             self._progress = None
@@ -92,11 +119,14 @@ class RemoteEvents:
         self._reset()
 
     def add(self, watch: RemoteWatch) -> None:
+        """Register a watch from its `start` on, and open the stream if there is none."""
         if self._is_closed:
             raise NodeStopped("the connection to the cluster was closed")
         watch.id = next(self._ids)
         self._was_used = True
         self._watches[watch.id] = watch
+        # The start revision 0 would mean "from now on". With `fragment`, the events of one revision
+        # can exceed the size of a message.
         request = pb.WatchCreateRequest(
             key=watch.key,
             range_end=watch.end,
@@ -109,6 +139,7 @@ class RemoteEvents:
             self._task = asyncio.create_task(self._run(), name="raftify-remote-watches")
 
     def _remove(self, watch: RemoteWatch) -> None:
+        """End the registration of a watch. It keeps its complete events, and can register again."""
         if self._watches.pop(watch.id, None):
             request = pb.WatchRequest(cancel_request={"watch_id": watch.id})
             self._requests.put_nowait(request.SerializeToString())
@@ -118,7 +149,10 @@ class RemoteEvents:
         watch.changed.set()
 
     def _reset(self, error: Exception | None = None) -> None:
-        """End all registrations. Without an `error`, the watches add themselves again."""
+        """End all registrations, because their stream has ended.
+
+        With an `error`, each watch raises it. Otherwise each watch registers again in its `next`.
+        """
         for watch in [*self._watches.values()]:
             watch.error = copy.copy(error)
             self._remove(watch)
@@ -128,6 +162,7 @@ class RemoteEvents:
             self._progress = None
 
     async def _run(self) -> None:
+        """Open one stream after another, while any watch is registered."""
         failed: set[str] = set()
         while self._watches:
             try:
@@ -137,20 +172,28 @@ class RemoteEvents:
                 continue
             except Exception as error:  # noqa: BLE001 - passed to the watches
                 logging.getLogger("raftify").info("the watches lost their connection: %s", error)
+                # A refused caller and a bug reach the readers. After other errors, the watches
+                # resume.
                 is_final = isinstance(error, PermissionDenied | PeerRejected)
                 self._reset(error if is_final or not isinstance(error, RaftifyError) else None)
             await asyncio.sleep(_RETRY_INTERVAL)
 
     async def _stream(self, failed: set[str]) -> None:
+        """Run one stream until it fails. It always ends with an exception.
+
+        It uses the first member that is not in `failed`, and adds its address. When all members
+        have failed, it begins again with the first.
+        """
         view = await self._client.get_cluster_view()
-        if not view.membership.peers:  # without its id, any cluster would accept the stream
+        # The stream names its cluster. Without a cluster uid, any cluster would accept the stream.
+        if not view.membership.peers:
             raise NoLeader("the node belongs to no cluster yet")
         addresses = self._client.addresses()
         if failed >= {*addresses}:
             failed.clear()
         failed.add(address := next(a for a in addresses if a not in failed))
         self._requests.put_nowait(_PROGRESS)
-        # A member that is cut off from the leader ends the stream.
+        # With this metadata, a member that has lost the leader ends the stream.
         metadata = (("hasleader", "true"),)
         loop = asyncio.get_running_loop()
         silence = asyncio.timeout(_MAX_SILENCE)
@@ -179,11 +222,13 @@ class RemoteEvents:
         watch = self._watches.get(response.watch_id)
         self._revision = max(self._revision, response.header.revision)
         if response.created and response.canceled:
-            # The response has no id, so it is not clear which of the new watches was refused.
+            # The member has refused a watch. The response has no id, so all watches without a
+            # confirmation fail.
             for new in [w for w in self._watches.values() if not w.is_created]:
                 new.error = Overloaded(response.cancel_reason)
                 self._remove(new)
         elif response.watch_id < 0:
+            # This is a progress response. It covers the watches that the member has confirmed.
             if not self._watches and not self._was_used:
                 raise _Unused
             self._was_used = False
@@ -210,18 +255,25 @@ class RemoteEvents:
 
 
 class RemoteWatch:
-    """Implements `EventStream`, without `KeyEvent.previous`. It has all events before `start`."""
+    """The `EventStream` of one range in a client. Its events have no `KeyEvent.previous`."""
 
     def __init__(self, source: RemoteEvents, key: bytes, end: bytes, start: int) -> None:
         self._source = source
         self.key = key
         self.end = end
+        #: The next revision that the watch needs. Earlier events were returned, or are in `events`.
         self.start = start
+        #: `id` is that of the current registration, or 0 without one. `unread_bytes` counts the
+        #: responses since `next` has last returned.
         self.id = self.unread_bytes = 0
+        #: True after the member has confirmed the current registration.
         self.is_created = False
+        #: The events of complete revisions that the reader has not taken yet.
         self.events: list[KeyEvent] = []
-        #: The first events of an incomplete response.
+        #: The events of a response whose last fragment has not arrived. They can end inside a
+        #: revision.
         self.fragments: list[KeyEvent] = []
+        #: The error that `next` raises after it has returned `events`.
         self.error: Exception | None = None
         self.changed = asyncio.Event()
 
