@@ -236,7 +236,8 @@ def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -
     if (inner := without_header(data)) is None:
         return EntryView("internal", "open a session, or advance the clock", {"command": "session"})
     data = inner
-    content, decoded = bytes_content(data), decoders.entry(data)
+    content = bytes_content(data)
+    decoded = decoders.entry(data)
     if decoded is None and data.startswith(b"coordination/"):
         from raftify.coordination.store import protocol  # noqa: PLC0415 - it delays the start
 

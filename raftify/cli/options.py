@@ -262,7 +262,8 @@ def find_ids(member: int | str, membership: Membership) -> list[int]:
     Raises:
         ConfChangeRejected: `member` has several meanings, for example because a name is a number.
     """
-    text, peers = str(member), membership.peers
+    text = str(member)
+    peers = membership.peers
     by_id = {i for i in peers if str(i) == text}
     named = {i for i, p in peers.items() if {text, with_port(text)} & {p.name, p.address}}
     ids = sorted(by_id | named)

@@ -205,7 +205,8 @@ class ProgressReport:
         return update
 
     def _run(self) -> None:
-        start, is_terminal = time.monotonic(), sys.stderr.isatty()
+        start = time.monotonic()
+        is_terminal = sys.stderr.isatty()
         erase, end = (_ERASE_LINE, "") if is_terminal else ("", "\n")
         if self._finished.wait(_DELAY):
             return

@@ -135,7 +135,8 @@ class ProfileParser(argparse.ArgumentParser):
         return default
 
     def _first_positional(self, args: list[str]) -> int:
-        at, options = 0, self._option_string_actions
+        at = 0
+        options = self._option_string_actions
         while at < len(args) and args[at].startswith("-") and args[at] != "-":
             if args[at] == "--":
                 return at + 1

@@ -152,7 +152,8 @@ def _backup(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 async def _run_backups(arguments: argparse.Namespace) -> None:
-    loop, task = asyncio.get_running_loop(), asyncio.current_task()
+    loop = asyncio.get_running_loop()
+    task = asyncio.current_task()
     assert task is not None
     with suppress(RuntimeError):  # Windows, or another thread
         loop.add_signal_handler(signal.SIGTERM, task.cancel)
@@ -319,7 +320,8 @@ def _skip_on_error(path: Path) -> Iterator[None]:
 async def _download_from_any(
     arguments: argparse.Namespace, file: BinaryIO, progress: ProgressReport
 ) -> None:
-    config, errors = client_config(arguments), dict[str, str]()
+    config = client_config(arguments)
+    errors = dict[str, str]()
     for address in arguments.addresses:
         node = GrpcRemoteNode(address, config, cluster_id=arguments.cluster_id)
         progress.step(f"waiting for {address}")
@@ -368,7 +370,8 @@ def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    path, address = arguments.path, reachable_address("--address", arguments.address)
+    path = arguments.path
+    address = reachable_address("--address", arguments.address)
     with ProgressReport() as progress:
         backup = read_backup(path, progress.step("verifying"))
         membership = restore_backup(

@@ -38,7 +38,8 @@ def add_secret(commands: Commands) -> None:
 
 
 def _secret(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    secret, path = str(generate_secret()), arguments.output
+    secret = str(generate_secret())
+    path = arguments.output
     if path is None:
         print_result({"secret": secret}, secret, raw=arguments.raw)
         return

@@ -88,7 +88,8 @@ def describe_logs(path: Path, selection: Selection, *, raw: bool, decoders: Deco
     with LogReader.open(path) as reader:
         _warn_unregistered_reader(reader)
         low, high = selection.bounds(reader.first_index, reader.last_index)
-        entries, decoders = _read_entries(reader, low, high), _with_transactions(decoders, reader)
+        entries = _read_entries(reader, low, high)
+        decoders = _with_transactions(decoders, reader)
         if raw:
             _print_raw(entries, decoders)
         else:
@@ -115,7 +116,8 @@ def describe_archive(path: Path, selection: Selection, *, raw: bool, decoders: D
     """
     archive = ArchiveReader(path)
     low, high = selection.bounds(archive.first_index, archive.last_index)
-    entries, decoders = archive.entries(low, high), _with_transactions(decoders, None)
+    entries = archive.entries(low, high)
+    decoders = _with_transactions(decoders, None)
     if raw:
         _print_raw(entries, decoders)
     else:

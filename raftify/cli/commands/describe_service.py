@@ -58,7 +58,8 @@ async def _print_pages(
     arguments: argparse.Namespace,
     what: str,
 ) -> None:
-    count, limit = 0, arguments.limit
+    count = 0
+    limit = arguments.limit
     async with aclosing(pages):
         async for page in pages:
             if rows := page[: limit - count] if limit else page:
@@ -87,7 +88,8 @@ async def _print_value(caller: StoreCaller, key: bytes, *, raw: bool) -> None:
 
 
 async def _keys(caller: StoreCaller, prefix: bytes) -> AsyncGenerator[list[StoredKey], None]:
-    key, revision = prefix or b"\0", 0
+    key = prefix or b"\0"
+    revision = 0
     while key:
         revision, kvs, key = await caller.read(Coordination.page, key, prefix_end(prefix), revision)
         yield kvs

@@ -106,7 +106,8 @@ def _load_config(arguments: argparse.Namespace) -> Config:
     """Return the settings. The options for the protection win over the variables."""
     if arguments.certs == "":  # for example, from a shell variable that is not set
         raise ConfigError("--certs is empty: pass a directory, or omit the option for no TLS")
-    secret, variables = secret_option(arguments), dict(os.environ)
+    secret = secret_option(arguments)
+    variables = dict(os.environ)
     if secret or arguments.certs or arguments.insecure:
         variables |= dict.fromkeys(SECRET_VARIABLES, "")
     if secret:
@@ -118,7 +119,8 @@ def _load_config(arguments: argparse.Namespace) -> Config:
 
 
 def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    level, as_json = arguments.log_level.upper(), arguments.log_format == "json"
+    level = arguments.log_level.upper()
+    as_json = arguments.log_format == "json"
     if as_json:
         configure_logs(level, as_json=True)  # for the errors of the next steps
     config = _load_config(arguments)

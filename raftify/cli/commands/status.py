@@ -105,7 +105,8 @@ async def _serve_console(arguments: argparse.Namespace) -> None:
     require_extra("http", "aiohttp", "the console")
     from raftify.monitoring.console import serve_console  # noqa: PLC0415 - optional
 
-    listen, stop = Address.parse(arguments.listen), asyncio.Event()
+    listen = Address.parse(arguments.listen)
+    stop = asyncio.Event()
     for number in (signal.SIGINT, signal.SIGTERM):
         handle_signal(number, stop.set)
     async with serve_console(
@@ -130,7 +131,8 @@ def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
 
 
 async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
-    console, deadline = make_console(), time.monotonic() + arguments.wait
+    console = make_console()
+    deadline = time.monotonic() + arguments.wait
     async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
         poller.observations.expected_voters = arguments.voters
         announced = set()

@@ -120,7 +120,8 @@ async def _describe_records(arguments: argparse.Namespace) -> None:
         fields = shape_of(await read(PageRequest(limit=1))).fields
         if (field := fields.get(arguments.table)) is None:
             raise ConfigError(f"there is no field {arguments.table!r}: use {', '.join(fields)}")
-        request, count = _first_request(field, arguments), 0
+        request = _first_request(field, arguments)
+        count = 0
         while True:
             limit = arguments.limit - count if arguments.limit else MAX_PAGE_RECORDS
             page = await read(replace(request, limit=min(limit, MAX_PAGE_RECORDS)))

@@ -82,7 +82,8 @@ async def _collect(arguments: argparse.Namespace) -> dict[str, object]:
     observed = poller.observations = Filtered(poller.observations.seeds, arguments.cluster_id)
     async with poller:
         status = await poller.status()
-    now, reports = asyncio.get_running_loop().time(), observed.all_reports()
+    now = asyncio.get_running_loop().time()
+    reports = observed.all_reports()
     addresses = sorted(observed.addresses())
     stacks = await asyncio.gather(*(_stacks(arguments, address) for address in addresses))
     return {

@@ -108,7 +108,8 @@ class LogSummary:
             *voters, learners = (
                 [LoggedMember(int(i), str(n), str(a)) for i, n, a in s] for s in sets
             )
-            uid, is_running = str(values["cluster_uid"]), values["is_running"] is not False
+            uid = str(values["cluster_uid"])
+            is_running = values["is_running"] is not False
         except (ValueError, TypeError, KeyError):
             raise Rejected(
                 f"{source} is not the output of `recover --last-entry --json`, so this log is "

@@ -96,7 +96,8 @@ def _warn_of_slow_voters(observed: Observations, membership: Membership, old: se
 
 def _fault(observed: Observations, node_id: int, since: float, committed: int) -> str:
     """Return why a voter does not count, or "". Only evidence after the time `since` counts."""
-    leader, report = observed.leader(), observed.reports().get(node_id)
+    leader = observed.leader()
+    report = observed.reports().get(node_id)
     assert leader is not None
     if report is None or observed.time_of(report) <= since:
         return "does not answer this machine"
@@ -120,7 +121,8 @@ def _objection(
     """Return why the cluster may not work without `old`, or "". `new` must be working voters."""
     leader = observed.leader()
     assert leader is not None
-    membership, conf = leader.membership, leader.membership.conf_state
+    membership = leader.membership
+    conf = leader.membership.conf_state
     leaving = _ids(membership, old)
     if conf.voters_outgoing:
         return "a membership change is not finished"
@@ -143,11 +145,14 @@ async def _wait_until_safe(
     now = asyncio.get_running_loop().time
     async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
         await poller.status()
-        observed, deadline = poller.observations, now() + (arguments.wait or arguments.timeout)
-        first, since = observed.leader(), now()
+        observed = poller.observations
+        deadline = now() + (arguments.wait or arguments.timeout)
+        first = observed.leader()
+        since = now()
         while True:
             await asyncio.sleep(_CHECK_INTERVAL)
-            objection, leader = "no leader answers this machine; see `status`", observed.leader()
+            objection = "no leader answers this machine; see `status`"
+            leader = observed.leader()
             if first and leader:
                 objection = _objection(observed, old, new, since, first.committed)
                 if not objection:

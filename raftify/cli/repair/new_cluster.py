@@ -104,7 +104,8 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> _Answers:
     """
 
     async def ask() -> _Answers:
-        addresses, now = [*arguments.addresses, *others], asyncio.get_running_loop().time
+        addresses = [*arguments.addresses, *others]
+        now = asyncio.get_running_loop().time
         async with open_poller(arguments, [*dict.fromkeys(addresses)], arguments.timeout) as poller:
             await poller.status()
             start = last_leader = now()
@@ -164,7 +165,8 @@ def _check_lost(logs: Logs, lost: Sequence[str], others: Iterable[LoggedMember] 
 def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     logs = _read_logs(arguments.logs)
     best = _newest(logs)
-    newest, with_data = logs[best], {name: log for name, log in logs.items() if log.index}
+    newest = logs[best]
+    with_data = {name: log for name, log in logs.items() if log.index}
     if not with_data:
         raise Rejected("no machine has data: mount the disks, or restore a backup")
     if others := [n for n, log in with_data.items() if log.cluster_uid != newest.cluster_uid]:
@@ -190,10 +192,12 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    logs, history = _read_logs(arguments.logs), _read_history(arguments.history)
+    logs = _read_logs(arguments.logs)
+    history = _read_history(arguments.history)
     with ProgressReport() as progress:
         header = read_backup(arguments.path, progress.step("verifying")).header
-    answers, objections = _ask(arguments), []
+    answers = _ask(arguments)
+    objections = []
     sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
     # --force overrides all checks, so the operator must see each objection first.
     for check in (
@@ -229,7 +233,8 @@ def _check_nothing_is_newer(
         cluster = report.cluster_fingerprint
         name = names.get((cluster, report.node_id), report.address)
         found.append((name, cluster, report.last_index))
-    own, objections = fingerprint(header.snapshot.membership.cluster_uid), []
+    own = fingerprint(header.snapshot.membership.cluster_uid)
+    objections = []
     if others := {name for name, cluster, _ in found if cluster != own}:
         objections.append(
             f"the log of {' '.join(sorted(others))} belongs to another cluster than the backup. If "
