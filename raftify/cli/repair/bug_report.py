@@ -1,4 +1,13 @@
-"""`raftify-cli bug-report`: the state of all members in one file, without user data."""
+"""`raftify-cli bug-report`: saves the state of all members in one file, without user data.
+
+The file has the status of the cluster, its recent elections and membership changes, and the report
+and the stacks of each node. If a node does not answer, the file has the error instead.
+
+Operators send this file to other people, but a report can quote the data of the state machine. For
+example, an exception in `apply` can name a customer. So `_without_user_data` removes the last
+entries and replaces the texts that can quote data. It runs when a report arrives, because the
+status copies texts from the reports.
+"""
 
 from __future__ import annotations
 
@@ -21,8 +30,9 @@ from raftify.raft.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemK
 from raftify.raft.wire.report import NodeReport
 from raftify.version import VERSION
 
-#: The texts of a state machine can quote its data.
+#: Replaces each text that can quote the data of the state machine.
 _OMITTED: Final = "(text omitted)"
+#: The advice for a node that does not send its stacks.
 _BLOCKED: Final = (
     "if its event loop is blocked, send SIGUSR1 to the process of `raftify-cli serve`, which then "
     "logs its stacks. For another program, use `py-spy dump`: the signal would end it"
@@ -43,7 +53,8 @@ def add_bug_report(commands: Commands) -> None:
 
 def _can_quote_data(problem: Problem) -> bool:
     if problem.kind is ProblemKind.STATE_MACHINE:
-        return not problem.is_degradation  # the node quotes the errors of the state machine
+        # The node quotes the exceptions of the state machine. A degradation has only measurements.
+        return not problem.is_degradation
     return problem.kind in KINDS_OF_STATE_MACHINES
 
 
@@ -55,6 +66,7 @@ def _without_user_data(report: NodeReport) -> NodeReport:
 
 
 async def _stacks(arguments: argparse.Namespace, address: str) -> list[str]:
+    """Return the lines of the stacks of a node, or the error and advice if the call fails."""
     node = GrpcRemoteNode(address, client_config(arguments), cluster_id=arguments.cluster_id)
     try:
         return (await node.read_stacks(timeout=arguments.timeout)).splitlines()
@@ -66,10 +78,11 @@ async def _stacks(arguments: argparse.Namespace, address: str) -> list[str]:
 
 
 async def _collect(arguments: argparse.Namespace) -> dict[str, object]:
+    """Ask all members, and return the content of the file."""
     from raftify.monitoring.cluster_status import Observations  # noqa: PLC0415 - a slow import
 
     class Filtered(Observations):
-        """The status quotes the reports, so they are filtered before it is derived."""
+        """Removes the user data from each report before the status can quote it."""
 
         def record(
             self, address: str, result: NodeReport | RaftifyError, now: float, duration: float = 0.0
@@ -101,6 +114,7 @@ def _bug_report(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     if path.exists():
         raise ConfigError(f"{path} exists: use another name")
     report = asyncio.run(_collect(arguments))
-    with open(path, "x", encoding="utf-8", opener=private_opener) as file:  # follows no link
+    # Only the owner can read the file. The call follows no link and replaces no file.
+    with open(path, "x", encoding="utf-8", opener=private_opener) as file:
         file.write(json.dumps(report, indent=1) + "\n")
     print_result({"path": str(path)}, f"Saved {path}", raw=arguments.raw)

@@ -1,4 +1,23 @@
-"""What a repair does on each machine: it summarizes the log, and sets the directory aside."""
+"""The steps of a repair that run on each machine: summarize the log, and set the directory aside.
+
+The checks in `new_cluster.py` compare the logs of all machines, but cannot read their disks. So
+`recover --last-entry --json` prints a `LogSummary` on each machine, and the checks decode these
+lines. For example, a summary says that the log of node 2 ends at index 9 in term 3, that its voters
+are a, b and c, and that the node runs.
+
+A node that must start without its data needs an empty directory, but the old data can be the last
+copy of some writes. So `set-aside` renames `data` to `data.old-TIME` instead of deleting it. This
+is not the `set_aside_log` of the storage, with which a node moves a copied log to the subdirectory
+`old-1`. `last_log_set_aside` looks for those subdirectories.
+
+Invariants:
+
+- A summary describes the log that `recover` would continue, also if it is in a subdirectory.
+- An unreadable log and an unreadable summary are errors. Neither counts as "no data".
+- `set-aside` deletes nothing, and does not open the log, so it also accepts a corrupted one.
+- `set-aside` refuses the directory of a running node, and a directory without files of raftify.
+  After a log conflict, it needs `--force`.
+"""
 
 from __future__ import annotations
 
@@ -30,6 +49,8 @@ from raftify.raft.storage.records.directory import (
 
 
 class LoggedMember(NamedTuple):
+    """A member as the membership in a log names it. `name` is its address if it has no name."""
+
     node_id: int
     name: str
     address: str
@@ -41,15 +62,20 @@ def _members(membership: Membership, ids: Sequence[int]) -> list[LoggedMember]:
 
 
 def voter_sets(membership: Membership) -> list[list[LoggedMember]]:
-    """Return the sets that need a majority: the voters, and the outgoing ones if there are any."""
+    """Return the sets that each need a majority: the voters, and the outgoing voters if any."""
     conf = membership.conf_state
     return [_members(membership, ids) for ids in (conf.voters, conf.voters_outgoing) if ids]
 
 
 def last_log_set_aside(path: Path) -> Path | None:
-    """Return the newest log in a subdirectory, except empty ones: each copy adds one of those."""
+    """Return the newest subdirectory `old-N` whose log is not empty, or None.
+
+    A node sets its log aside after each copy of the directory, also if that log is empty. An empty
+    log must not hide an older one with data.
+    """
     for old in reversed(logs_set_aside(path)):
-        # After a crash in `take_back_log`, a part of the files is already moved.
+        # A log that cannot be opened counts as not empty. After a crash in `take_back_log`, some of
+        # its files are already moved, and `recover` must continue with this log.
         with suppress(StorageError), LogReader.open(old) as log:
             if not log.last_index:
                 continue
@@ -59,12 +85,17 @@ def last_log_set_aside(path: Path) -> Path | None:
 
 @dataclass(frozen=True, slots=True)
 class LogSummary:
-    """The output of `recover --last-entry --json`.
+    """The end of one machine's log, and its members: the output of `recover --last-entry --json`.
 
-    `index` is 0 if the path has no data. The machine can still have data: the path can be wrong, or
-    the disk not mounted.
-
-    `term` belongs to the last entry. `node_term` is that of the hard state, and can be higher.
+    Attributes:
+        term: the term of the last entry.
+        index: the index of the last entry; 0 if the path has no data. The machine can still have
+            data, because the path can be wrong or the disk not mounted.
+        node_term: the term in the hard state. Elections without a winner make it higher than
+            `term`.
+        is_running: a process has locked the directory, or that cannot be excluded. It is always
+            False without data.
+        voters: the result of `voter_sets`.
     """
 
     term: int = 0
@@ -78,12 +109,13 @@ class LogSummary:
 
     @classmethod
     def of(cls, path: Path) -> LogSummary:
-        """Return the summary of the log that `recover` would continue."""
+        """Return the summary of the log that `recover` would continue. The node may be running."""
         if _is_empty(path):
             return cls()
         for directory in filter(None, (path, last_log_set_aside(path))):
             with LogReader.open(directory) as log:
                 if (index := log.last_index) and log.identity:
+                    # If compaction has deleted all entries, the snapshot has the last term.
                     last = next(log.entries(max(index, log.first_index)), log.snapshot.metadata)
                     return cls(
                         term=last.term,
@@ -99,7 +131,12 @@ class LogSummary:
 
     @classmethod
     def decode(cls, line: bytes, source: Path) -> LogSummary:
-        """Raise Rejected unless `line` has all fields. A failed command leaves an empty file."""
+        """Return the summary in the JSON `line` of the file `source`.
+
+        Raises:
+            Rejected: a field is missing or invalid. No field has a default, because a failed remote
+                command leaves an empty file, which must not mean "no data".
+        """
         try:
             values = json.loads(line)
             numbers = (int(values[key]) for key in ("term", "index", "node_term", "node_id"))
@@ -119,6 +156,7 @@ class LogSummary:
 
 
 def _is_empty(path: Path) -> bool:
+    """Return True if `path` is missing or empty. A new file system has only `lost+found`."""
     try:
         return all(child.name == "lost+found" for child in path.iterdir())
     except FileNotFoundError:
@@ -126,6 +164,7 @@ def _is_empty(path: Path) -> bool:
 
 
 def _is_locked(path: Path) -> bool:
+    """Return True if a process has locked the directory `path`, or if that cannot be excluded."""
     if not (path / LOCK_FILE).exists():
         return False
     try:
@@ -155,6 +194,7 @@ def add_set_aside(commands: Commands) -> None:
 
 def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     path: Path = arguments.path.absolute()
+    # A wrong path or a disk that is not mounted would leave the real data in its place.
     if not (path.exists() or arguments.ignore_missing):
         raise Rejected(
             f"{path} does not exist: check the path and the disk, or add --ignore-missing"
@@ -162,11 +202,15 @@ def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     if _is_empty(path):
         print_result({"path": None}, f"{path} has no data", raw=arguments.raw)
         return
+    # A wrong path must not rename the directory of another program.
     if not any(LOG_NAMES.fullmatch(child.name) for child in path.iterdir()):
         raise NotALogDirectory(f"{path} is not the data directory of a node")
+    # A mount point cannot be renamed. For a link, only the link would get the new name, and the
+    # node would then create its new directory outside the target of the link.
     if path.is_symlink() or os.path.ismount(path):  # on Windows, Path.is_mount needs 3.12
         raise ConfigError(f"{path} is a link or a mount point: move its content yourself")
     target = path.with_name(f"{path.name}.old-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
+    # The lock fails if the node runs, and keeps it from starting during the rename.
     lock = DirectoryLock(path / LOCK_FILE)
     try:
         if (path / CONFLICT_FILE).exists() and not arguments.force:
@@ -174,7 +218,7 @@ def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
                 f"{path} can have the only copy of some writes: see 'Contradicting logs' in "
                 "docs/operations/recovery.md, and then add --force"
             )
-        if sys.platform == "win32":  # it refuses to rename a directory with any open file
+        if sys.platform == "win32":  # Windows cannot rename a directory with an open file
             lock.release()
         with os_errors(path, "rename"):
             path.rename(target)

@@ -1,4 +1,29 @@
-"""`member can-stop` and `member replace`: does the cluster work without some of its members?"""
+"""`member can-stop` and `member replace`: check that the cluster works without some members.
+
+A cluster of three voters still accepts writes if one voter has a hanging disk. If the operator now
+stops a second voter, the writes stop. So both commands first count the voters that would remain and
+that provably work. `can-stop` only reports the result. `replace` then removes the old members.
+
+The commands poll all members. They note the time (`since`) and the commit index of the leader. A
+voter *works* if it has answered after `since`, runs, follows this leader and has had contact with
+it after `since`, has applied the noted index, and has no problem of a kind in `_FAULTS`. The check
+is repeated until it succeeds, or until `--wait` has passed.
+
+Example: the voters are a, b and c, the leader a has committed index 9, and the operator runs
+`member can-stop b`. The stopped b would still count for the quorum, so two of three voters must
+work. While c has applied only index 8, the objection is "c is behind". If c applies index 9 in
+time, the command succeeds. `member replace --old b --new d` needs a majority of a, c and d instead,
+and d must be one of the working voters.
+
+Invariants:
+
+- An unknown answer is a failure. A voter that does not answer this machine does not count, and the
+  check fails without a report of the leader or in a joint configuration.
+- `replace` changes only the membership that it has checked (`if_index`).
+- A name that no member has is an error, because a mistyped name would check the wrong voters. There
+  are two exceptions: `--ignore-missing`, and a `replace` that names all voters.
+- The check reserves nothing. Two operators can each get a yes for another voter.
+"""
 
 from __future__ import annotations
 
@@ -34,6 +59,7 @@ _FAULTS: Final = (
     ProblemKind.SHAPE,
     ProblemKind.SHAPE_OF_DICT,
 )
+#: Seconds between two checks of the latest reports.
 _CHECK_INTERVAL: Final = 0.1
 
 
@@ -76,15 +102,21 @@ def _add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def _ids(membership: Membership, names: Iterable[str]) -> set[int]:
+    """Return the ids of the members with these names, ids or addresses. Skip unknown names."""
     return {i for name in names for i in find_ids(name, membership)}
 
 
 def _degradations(observed: Observations, node_id: int) -> list[Problem]:
+    """Return the degradations of `node_id` that any member has found by comparing the members."""
     return [d for r in observed.reports().values() for d in r.degraded if d.node_id == node_id]
 
 
 def _warn_of_slow_voters(observed: Observations, membership: Membership, old: set[int]) -> None:
-    """Such a voter counts for the majority, but writes can wait for it after the stop."""
+    """Warn of each remaining voter that has a late event loop or stuck threads.
+
+    A slow voter still stores entries, so it counts as working. But the quorum may need this voter
+    when the members in `old` are gone, and each write then waits for it.
+    """
     for i, report in sorted(observed.reports().items()):
         if i in membership.conf_state.voters and i not in old:
             name = membership.peers[i].machine_name
@@ -95,7 +127,14 @@ def _warn_of_slow_voters(observed: Observations, membership: Membership, old: se
 
 
 def _fault(observed: Observations, node_id: int, since: float, committed: int) -> str:
-    """Return why a voter does not count, or "". Only evidence after the time `since` counts."""
+    """Return why the voter `node_id` does not count as working, or "" if it does.
+
+    Args:
+        since: only reports and contacts after this time of the event loop count. A voter can have
+            failed after an earlier one.
+        committed: the commit index of the leader at `since`, which the voter must have applied. A
+            busy voter might never reach the current commit index.
+    """
     leader = observed.leader()
     report = observed.reports().get(node_id)
     assert leader is not None
@@ -103,12 +142,14 @@ def _fault(observed: Observations, node_id: int, since: float, committed: int) -
         return "does not answer this machine"
     if report.running_state is not RunningState.RUNNING:
         return f"is {report.running_state}"
+    # The seconds from this voter's last message to the leader until the leader's report.
     contact = 0 if report is leader else leader.last_contact_seconds.get(node_id)
     follows = (report.leader_id, report.term) == (leader.node_id, leader.term)
     if not follows or contact is None or observed.time_of(leader) - contact <= since:
         return "has no contact with the leader"
     own = [problem for problem in report.problems if not problem.is_degradation]
-    # The comparison with other members finds a hanging disk or state machine much earlier.
+    # A node reports its own hanging disk or state machine only after a fixed time limit. The
+    # comparison with the other members finds these faults much earlier.
     for problem in (*own, *_degradations(observed, node_id)):
         if problem.kind in _FAULTS:
             return f"has a problem with its {problem.kind}"
@@ -118,7 +159,11 @@ def _fault(observed: Observations, node_id: int, since: float, committed: int) -
 def _objection(
     observed: Observations, old: Collection[str], new: Collection[str], since: float, committed: int
 ) -> str:
-    """Return why the cluster may not work without `old`, or "". `new` must be working voters."""
+    """Return why the cluster may not work without the members `old`, or "" if it does.
+
+    `new` is empty if `old` only stop. Otherwise `old` will be removed, and each name in `new` must
+    be a working voter. `since` and `committed` are those of `_fault`.
+    """
     leader = observed.leader()
     assert leader is not None
     membership = leader.membership
@@ -131,7 +176,8 @@ def _objection(
     reasons = [f"{membership.peers[i].machine_name} {text}" for i, text in faults.items() if text]
     if waiting := [name for name in new if not _ids(membership, [name]) & working]:
         return "; ".join([f"not yet a working voter: {' '.join(waiting)}", *reasons])
-    # A stopped voter still counts for the quorum. A removed one does not.
+    # A stopped voter still counts for the size of the quorum, but a removed voter does not.
+    # `faults` has a key for each remaining voter.
     needed = len(faults if new else conf.voters) // 2 + 1
     if len(working) < needed:
         return "; ".join([f"{needed} voters are needed, and {len(working)} would work", *reasons])
@@ -141,12 +187,17 @@ def _objection(
 async def _wait_until_safe(
     arguments: argparse.Namespace, old: Collection[str], new: Collection[str] = ()
 ) -> Membership:
-    """Return the membership for which there is no objection. Raises Rejected after `--wait`."""
+    """Poll the members until `_objection` finds nothing, and return the checked membership.
+
+    Raises:
+        Rejected: an objection remains after `--wait` seconds, by default after `--timeout`.
+    """
     now = asyncio.get_running_loop().time
     async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
         await poller.status()
         observed = poller.observations
         deadline = now() + (arguments.wait or arguments.timeout)
+        # The leader's report at the time `since`; None if no leader has answered.
         first = observed.leader()
         since = now()
         while True:
@@ -160,12 +211,15 @@ async def _wait_until_safe(
                     return leader.membership
             if now() >= deadline:
                 raise Rejected(f"it is not known to be safe: {objection}")
-            # The voters have --timeout seconds to apply the entries that were committed at `since`.
+            # During a long wait, the evidence must not become old. So the check begins again with a
+            # new commit index after each `--timeout`, but only if the voters then have another
+            # `--timeout` to apply that index.
             if first is None or since + arguments.timeout <= now() <= deadline - arguments.timeout:
                 first, since = leader, now()
 
 
 def _check_members(membership: Membership, names: Iterable[str], *, ignore_missing: bool) -> None:
+    """Raise Rejected if no member has one of `names`. With `ignore_missing`, only warn."""
     if missing := " ".join(name for name in names if not _ids(membership, [name])):
         if not ignore_missing:
             raise Rejected(f"not a member: {missing}. See `member list`, or add --ignore-missing")
@@ -185,7 +239,9 @@ def _replace(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
     async def replace() -> Membership:
         membership = await _wait_until_safe(arguments, arguments.old, arguments.new)
-        # If all voters are named, an unknown name hides none of them: the command is repeated.
+        # When the command is repeated, the names in --old are no longer members. That is accepted
+        # if the arguments name all voters, because an unknown name then cannot be a voter's name
+        # with a typing error.
         named = _ids(membership, [*arguments.old, *arguments.new])
         ignore_missing = arguments.ignore_missing or named >= {*membership.conf_state.voters}
         _check_members(membership, arguments.old, ignore_missing=ignore_missing)

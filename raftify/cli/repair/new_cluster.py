@@ -1,6 +1,34 @@
 """`survivor` and `check-restore`: the checks before `recover` and `restore` replace a cluster.
 
-They read one file for each machine, so they work with any tool for remote commands.
+`recover` and `restore` see only one directory. They cannot know whether the old cluster still
+works, or whether another machine has newer writes. A mistake would create a second cluster or
+discard acknowledged writes. The checks in this module look at all machines, and change nothing.
+
+They have two sources. The operator collects a `LogSummary` from each machine in a file with the
+machine's name (LOG), with any tool for remote commands. The checks also poll the nodes that run.
+Neither source can tell a lost disk from one that is only unmounted or unreachable, so the operator
+must name the lost machines in `--lost`.
+
+Example: of the voters a to e, only a and b are left. The log of a ends at index 9 in term 2, and
+that of b at index 5 in term 3. `survivor --lost c d e` prints b, which would also win an election
+(paper section 5.4.1). If `--lost` lacks e, the command fails, because e may have newer writes.
+
+`check-restore` compares the logs with a backup. It prints the value for `--earlier-restores` of
+`restore`, so that the new cluster repeats no term that was a fencing token. Each restore and each
+recovery raises the term by 10^9. If the backup has term 5 and a log has term 1,000,000,007, the
+value is 1. The file of `--history` has the terms of clusters whose logs no longer exist.
+
+Invariants:
+
+- Both checks fail if a node knows a leader, if a node with data runs and does not answer, or if a
+  LOG shows no data and its machine is not in `--lost`.
+- `survivor` also fails if a majority has its data, if the logs belong to different clusters, or if
+  a member or an answering node with data has no LOG. `--lost` excuses only a member that does not
+  answer.
+- `check-restore` also fails if a log belongs to another cluster or ends at a higher index than the
+  backup, or if nothing is known about a majority of the voters.
+- `--force` of `check-restore` turns these failures into warnings. It does not accept a damaged
+  backup, an unreadable LOG or a missing history.
 """
 
 from __future__ import annotations
@@ -22,7 +50,7 @@ from raftify.raft.storage.history.backup_file import BackupHeader, read_backup
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.wire.report import NodeReport
 
-#: By the name of the machine.
+#: The summary of each machine's log, by the name of the machine.
 Logs = Mapping[str, LogSummary]
 
 
@@ -76,6 +104,7 @@ def _add_logs(parser: argparse.ArgumentParser) -> None:
 
 
 def _read_logs(paths: Sequence[Path]) -> Logs:
+    """Read the LOG files. The name of each file is the name of its machine."""
     logs = {path.name: LogSummary.decode(path.read_bytes(), path) for path in paths}
     if len(logs) < len(paths):
         raise ConfigError("two files have the same name: name each one after its machine")
@@ -83,24 +112,29 @@ def _read_logs(paths: Sequence[Path]) -> Logs:
 
 
 def _newest(logs: Logs) -> str:
+    """Return the machine whose last entry has the highest term, and then the highest index."""
     return max(logs, key=lambda name: (logs[name].term, logs[name].index))
 
 
 class _Answers(NamedTuple):
-    """The last report of each node with data, also of several clusters."""
+    """The reports of the nodes that have data. The nodes can belong to different clusters."""
 
-    #: They show which data and terms exist, also if the node no longer answers.
+    #: The last report of each node that has answered at any time. It shows that the node's data and
+    #: term exist, also if the node no longer answers.
     reports: list[NodeReport]
-    #: Those of the last poll. Only they can show that there is no leader, because a node can have
-    #: found one since an earlier poll.
+    #: The reports of the nodes that still answer. Only these reports can show that there is no
+    #: leader, because a silent node can have found a leader after its last report.
     current: list[NodeReport]
 
 
 def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> _Answers:
-    """Poll the nodes until it is known whether they have a leader.
+    """Poll the nodes at ADDR and at `others` until it is known whether they have a leader.
 
-    A working cluster has no leader during an election, so this waits `--timeout` for one. A leader
-    steps down only some time after it has lost its majority, so this also waits for that.
+    One poll can mislead in two ways. A working cluster has no leader during an election, so "no
+    leader" must last for `--timeout` seconds. A leader that has lost its majority steps down only
+    after some time, so a leader that only a minority follows gets `--timeout` seconds from the
+    start to step down. The polls end at once if a majority has a leader, or if no node with data
+    answers.
     """
 
     async def ask() -> _Answers:
@@ -125,17 +159,23 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> _Answers:
 
 
 def _majority_has_leader(reports: Sequence[NodeReport]) -> bool:
+    """Return True if a majority of the voters in one of the reports knows a leader."""
     following = {report.node_id for report in reports if report.leader_id}
     sets = (report.membership.conf_state.voters for report in reports if report.leader_id)
     return any(2 * len(following.intersection(voters)) > len(voters) for voters in sets)
 
 
 def _is_named(voter: LoggedMember, names: Iterable[str]) -> bool:
+    """Return True if `names` has the machine name, the address or the host of `voter`."""
     return not {voter.name, voter.address, voter.address.rpartition(":")[0]}.isdisjoint(names)
 
 
 def _check_no_leader(logs: Logs, answers: _Answers) -> None:
-    """Raise Rejected if a node knows a leader, or if a running node has not said that."""
+    """Raise Rejected if a node knows a leader, or if a running node with data does not answer.
+
+    The fault can be in the network of this machine. A silent node whose LOG says that it runs can
+    therefore be part of a working cluster.
+    """
     for report in answers.reports:
         if report.leader_id:
             peer = report.membership.peers.get(report.leader_id)
@@ -151,8 +191,13 @@ def _check_no_leader(logs: Logs, answers: _Answers) -> None:
 
 
 def _check_lost(logs: Logs, lost: Sequence[str], others: Iterable[LoggedMember] = ()) -> None:
-    """Raise Rejected unless the operator has named `others`, and the machines without data."""
+    """Raise Rejected unless `lost` names each machine whose data is unknown.
+
+    These are the machines whose LOG shows no data, and the members `others`, which have no log
+    among the files. A wrong path and a disk that is not mounted also give a LOG without data.
+    """
     unknown = {name for name, log in logs.items() if not log.index and name not in lost}
+    # A member whose empty LOG is already in `unknown` must not appear twice in the message.
     unknown |= {member.name for member in others if not _is_named(member, [*lost, *unknown])}
     if unknown:
         raise Rejected(
@@ -163,6 +208,7 @@ def _check_lost(logs: Logs, lost: Sequence[str], others: Iterable[LoggedMember] 
 
 
 def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Print the machine with the newest log. Raise Rejected unless `recover` is safe there."""
     logs = _read_logs(arguments.logs)
     best = _newest(logs)
     newest = logs[best]
@@ -174,7 +220,7 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             f"{best} and {' '.join(others)} have logs of different clusters. If `recover` has "
             "already run, start that node. Otherwise pass only the files of one cluster"
         )
-    # A learner can have the newest log.
+    # Learners are included, because a learner can have the newest log.
     members = [member for each in (*newest.voters, newest.learners) for member in each]
     answers = _ask(arguments, (member.address for member in members))
     _check_no_leader(logs, answers)
@@ -184,6 +230,8 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             f"the node at {', '.join(omitted)} has data, which may be newer: add its LOG"
         )
     lost = [member for member in members if member.node_id not in compared]
+    # If each set of voters still has a majority with data, the cluster can elect a leader and loses
+    # no write. `recover` is then the wrong repair.
     if all(2 * sum(voter in lost for voter in each) < len(each) for each in newest.voters):
         raise Rejected("a majority has its data: start the nodes, check the secret and the network")
     _check_lost(logs, arguments.lost, lost)
@@ -192,14 +240,17 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Check that a restore discards no data, and print the value for `--earlier-restores`."""
     logs = _read_logs(arguments.logs)
     history = _read_history(arguments.history)
     with ProgressReport() as progress:
         header = read_backup(arguments.path, progress.step("verifying")).header
     answers = _ask(arguments)
     objections = []
+    # If no machine has data, only the backup names the voters.
     sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
-    # --force overrides all checks, so the operator must see each objection first.
+    # --force overrides all checks at once. So all of them run, and the operator sees each objection
+    # before adding the option.
     for check in (
         partial(_check_no_leader, logs, answers),
         partial(_check_lost, logs, arguments.lost),
@@ -216,8 +267,10 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         print_warning(text)
     terms = [report.term for report in answers.reports]
     terms += [term for log in (*logs.values(), *history) for term in (log.term, log.node_term)]
-    # Only an attack leads to a higher term, and no restore could exceed it.
+    # Only an attack leads to a term above the limit. It is ignored, because `restore` refuses a
+    # value of --earlier-restores that would exceed the limit.
     highest = max((term for term in terms if term <= MAX_RECOVERED_TERM), default=0)
+    # Elections alone do not reach the next step, so the steps count restores and recoveries.
     found = highest // RECOVERY_TERM_STEP - header.term // RECOVERY_TERM_STEP
     count = max(found, arguments.at_least)
     print_result({"earlier_restores": count}, str(count), raw=arguments.raw)
@@ -226,7 +279,11 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 def _check_nothing_is_newer(
     header: BackupHeader, logs: Logs, reports: Sequence[NodeReport]
 ) -> None:
-    """Raise Rejected if a node has data that the backup lacks."""
+    """Raise Rejected if a log belongs to another cluster, or ends after the backup's last index.
+
+    The reports count, too, because a running node can have appended entries after its LOG file was
+    written.
+    """
     names = {(fingerprint(log.cluster_uid), log.node_id): name for name, log in logs.items()}
     found = [(n, fingerprint(log.cluster_uid), log.index) for n, log in logs.items() if log.index]
     for report in reports:
@@ -250,6 +307,10 @@ def _check_nothing_is_newer(
 
 
 def _read_history(path: Path) -> list[LogSummary]:
+    """Return the summaries of the clusters that earlier restores and recoveries have created.
+
+    A missing file is an error. Counting it as empty could let a new cluster repeat fencing tokens.
+    """
     if not path.exists():
         raise Rejected(
             f"{path} is missing, so the earlier restores are unknown: create it empty, and pass "
@@ -264,7 +325,10 @@ def _check_majority_is_known(
     reports: Sequence[NodeReport],
     lost: Sequence[str],
 ) -> None:
-    """Raise Rejected if the voters without a log and a report could have elected a leader."""
+    """Raise Rejected if the voters that nothing is known about could have elected a leader.
+
+    A voter is known if it has a LOG file, has answered, or is named in `lost`.
+    """
     known = {log.node_id for log in logs.values()}
     names = [*logs, *lost, *(report.address for report in reports)]
     for voters in sets:
