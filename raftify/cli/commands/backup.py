@@ -1,4 +1,33 @@
-"""The commands `raftify-cli backup`, `verify` and `restore`."""
+"""The commands `raftify-cli backup`, `verify` and `restore` (decision 32).
+
+A backup often runs without an operator, and replaces or deletes older backups. Those can be the
+last copy of the data. So neither a failed transfer nor a backup of the wrong cluster may destroy
+them.
+
+`backup` downloads the file in chunks from the first member that works, into a *partial file* with a
+temporary name. It syncs and verifies that file, and only then renames it. With `--every` or
+`--keep`, the path is a directory with a *series* of backups, whose names have the cluster's UID and
+the time. `--every` is a schedule: it repeats the backup until SIGTERM, also after failures.
+`--keep` deletes the oldest backups of the series. The path `-` is standard output.
+
+Example: `shop.backup` ends at index 900. All disks are lost, and the nodes create an empty cluster
+by mistake. The next backup ends at index 3 and has another UID. The command refuses to replace
+`shop.backup`. In a series, the new UID gives other names, so `--keep` deletes none of the old
+files.
+
+`verify` reads and checks a whole file. `restore` does the same, and then lets `restore_backup`
+create a new cluster in an empty directory.
+
+Invariants:
+
+- No backup is replaced or deleted before the new one is synced and verified. Standard output gets
+  no byte before the verification.
+- A file is replaced only if it is empty or a backup. That backup must belong to the same cluster or
+  to a predecessor, and must not end at a higher index than the new one.
+- A backup with `--stale` can lack acknowledged writes, so it replaces and deletes no backup.
+- `--keep` deletes only complete backups that have a generated name with the same UID, and never the
+  backup that was just saved.
+"""
 
 from __future__ import annotations
 
@@ -58,18 +87,23 @@ from raftify.raft.storage.history.backup_file import (
 from raftify.raft.transport.interface import NodeApi
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 
-#: Attempts for each member, if its log is replaced during the backup.
+#: The downloads that are tried from one member. A download must begin again if the member compacts
+#: or replaces entries that it has not sent yet.
 _ATTEMPTS: Final = 3
 #: Maximum seconds until a schedule repeats a failed backup.
 _RETRY_SECONDS: Final = 60.0
-#: Bytes between two syncs. A single large one could delay the log of a node on the same disk.
+#: Bytes between two syncs of a download. One large sync at the end could delay the log writes of a
+#: node on the same disk.
 _SYNC_BYTES: Final = 8 << 20
+#: Bytes of one write to standard output.
 _COPY_BYTES: Final = 1 << 16
 _STANDARD_OUTPUT: Final = Path("-")
 _PARTIAL_PREFIX: Final = ".raftify-partial-"
-#: Seconds without a write after which a partial file is regarded as that of a killed process.
+#: Seconds without a write after which a partial file is deleted, because its process was probably
+#: killed. A younger file can belong to a backup that still runs.
 _PARTIAL_SECONDS: Final = 3600.0
-#: Follows the cluster in the names of the files in a directory.
+#: The end of a file name in a series, for `strftime` and as a regular expression. The name begins
+#: with `raftify-` and the first characters of the cluster's UID.
 _NAME_FORMAT: Final = "%Y%m%dT%H%M%S.%fZ.backup"
 _NAME_PATTERN: Final = r"\d{8}T\d{6}\.\d{6}Z\.backup"
 
@@ -133,11 +167,13 @@ def _add_restore(commands: Commands) -> None:
 
 
 def _backup(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Check the arguments, and run the backups. SIGTERM is a success only for a schedule."""
     if arguments.keep == 0:
         raise ConfigError("--keep must be at least 1")
     if arguments.stale and arguments.keep:
         raise ConfigError("--stale cannot be used with --keep: it could delete newer data")
     for address in arguments.addresses:
+        # A mistyped address must fail now, and not only when the members before it are down.
         Address.parse(address)
     try:
         asyncio.run(_run_backups(arguments))
@@ -148,14 +184,18 @@ def _backup(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         if not arguments.every:
             raise
         discard_output()
+        # `main` would return 0 for a BrokenPipeError, and a supervisor would not notice the end.
         raise Rejected("the schedule has ended, because its output was closed") from None
 
 
 async def _run_backups(arguments: argparse.Namespace) -> None:
+    """Make one backup, or with `--every` repeat it until SIGTERM cancels this task."""
     loop = asyncio.get_running_loop()
     task = asyncio.current_task()
     assert task is not None
-    with suppress(RuntimeError):  # Windows, or another thread
+    # A cancellation deletes the partial file, which the default action of SIGTERM would leave.
+    # The handler is not available on Windows and outside the main thread.
+    with suppress(RuntimeError):
         loop.add_signal_handler(signal.SIGTERM, task.cancel)
     if arguments.path == _STANDARD_OUTPUT:
         await _save_to_output(arguments)
@@ -173,7 +213,8 @@ async def _run_backups(arguments: argparse.Namespace) -> None:
         try:
             await _save(arguments)
         except RaftifyError as error:
-            # A later ConfigError can be temporary, for example while certificates are replaced.
+            # A wrong setting ends the schedule only at its first backup. A later ConfigError can be
+            # temporary, for example while the certificates are replaced.
             if is_first and isinstance(error, ConfigError):
                 raise
             print_warning(f"the backup failed, and will be repeated: {error}")
@@ -183,6 +224,7 @@ async def _run_backups(arguments: argparse.Namespace) -> None:
 
 
 def _check_directory(path: Path) -> None:
+    """Create the directory of a series, and raise if no file can be written there."""
     if path.exists() and not path.is_dir():
         raise ConfigError(f"{path} is a file, but --every and --keep need a directory")
     make_directories(path)
@@ -191,6 +233,7 @@ def _check_directory(path: Path) -> None:
 
 
 def _check_file(path: Path, *, stale: bool) -> None:
+    """Raise ConfigError before the download if no backup may replace the file `path`."""
     if path.is_dir():
         raise ConfigError(f"{path} is a directory: add a file name, or use --keep N")
     if not path.exists() or (path.is_file() and not path.lstat().st_size):
@@ -202,13 +245,18 @@ def _check_file(path: Path, *, stale: bool) -> None:
 
 
 def _check_replaces(new: BackupHeader, path: Path) -> None:
-    """A cluster that was created empty by mistake must not replace the backup of the real one."""
+    """Raise ConfigError if `path` is a backup that may have data which the backup `new` lacks.
+
+    A cluster that was created empty by mistake must not replace the backup of the real cluster.
+    """
     if (old := find_header(path)) is None:
         return
     cluster = new.snapshot.membership
     if old.snapshot.membership.cluster_uid not in (cluster.cluster_uid, *cluster.predecessor_uids):
         raise ConfigError(f"{path} is a backup of another cluster: move it, or use another name")
-    if old.last_index > new.last_index:  # `initialize` creates the same UID again
+    # An equal UID is no proof of the same data: `initialize` with the same members creates the same
+    # UID again.
+    if old.last_index > new.last_index:
         raise ConfigError(
             f"{path} has entries up to index {old.last_index}, but the cluster only up to "
             f"{new.last_index}, so it can be the last copy of them: move it, or use another name"
@@ -217,7 +265,11 @@ def _check_replaces(new: BackupHeader, path: Path) -> None:
 
 @contextmanager
 def _partial_file(directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
-    """Create a file with mode 0600. It is deleted after the block, unless it was renamed."""
+    """Yield the path of a new partial file with mode 0600, and the open file.
+
+    The file is deleted after the block, unless the block has renamed it. The partial files of
+    killed processes are deleted first. An OSError, also from the block, becomes a StorageError.
+    """
     with os_errors(directory, "write a backup to"):
         for old in directory.glob(_PARTIAL_PREFIX + "*"):
             with suppress(OSError):
@@ -232,7 +284,7 @@ def _partial_file(directory: Path) -> Iterator[tuple[Path, BinaryIO]]:
 
 
 async def _save(arguments: argparse.Namespace) -> None:
-    """Make one backup. No other backup is changed before this one is synced and verified."""
+    """Save one backup to a file. No other backup changes before it is synced and verified."""
     is_series = arguments.every or arguments.keep
     path: Path = arguments.path
     directory = path if is_series else path.parent
@@ -243,6 +295,7 @@ async def _save(arguments: argparse.Namespace) -> None:
         sync_file(file.fileno())
         file.close()
         backup = read_backup(partial, progress.step("verifying"))
+        # The UID comes from the network, and must not put `/` or a wildcard into the name.
         uid = re.sub(r"\W", "_", backup.header.snapshot.membership.cluster_uid[:12])
         prefix = f"raftify-{uid}-"
         if is_series:
@@ -257,7 +310,11 @@ async def _save(arguments: argparse.Namespace) -> None:
 
 
 async def _save_to_output(arguments: argparse.Namespace) -> None:
-    """Write a verified backup. It needs a temporary file, because a download can begin again."""
+    """Write one backup to standard output, and its summary to standard error.
+
+    The backup first goes to a temporary file. A download can fail or begin again, and bytes in a
+    pipe cannot be taken back.
+    """
     if arguments.every or arguments.keep:
         raise ConfigError("--every and --keep need a directory, not standard output")
     if sys.stdout.isatty():
@@ -268,10 +325,11 @@ async def _save_to_output(arguments: argparse.Namespace) -> None:
             await _download_from_any(arguments, file, progress)
             file.flush()
             backup = read_backup(partial, progress.step("verifying"))
-            if sys.platform == "win32":  # it cannot delete an open file
+            if sys.platform == "win32":  # Windows cannot delete an open file, so do that last
                 files.push(temporary.pop_all())
             source = files.enter_context(partial.open("rb"))
-        # The file is deleted now, so SIGTERM can end a write that a reader blocks.
+        # A slow reader blocks the write, and with it the event loop and its signal handler. The
+        # name of the partial file is already deleted, so SIGTERM may now end the process at once.
         with suppress(RuntimeError):
             asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
         progress.step("writing")
@@ -280,7 +338,7 @@ async def _save_to_output(arguments: argparse.Namespace) -> None:
                 while data:  # with PYTHONUNBUFFERED, a write can be partial, as on a full disk
                     data = data[sys.stdout.buffer.write(data) :]
             sys.stdout.buffer.flush()
-        except BrokenPipeError:  # `main` would return 0
+        except BrokenPipeError:  # `main` would return 0 for this error
             discard_output()
             raise Rejected("the backup is incomplete, because its output was closed") from None
     with redirect_stdout(sys.stderr):
@@ -288,9 +346,11 @@ async def _save_to_output(arguments: argparse.Namespace) -> None:
 
 
 def _delete_old(saved: Path, prefix: str, keep: int) -> None:
-    """Delete older backups of the same cluster. The index decides, because clocks can be wrong.
+    """Delete the backups of the series `prefix`, except the newest `keep` and the file `saved`.
 
-    All processes use the same order, so two schedules never delete the newest backup.
+    The last index decides which backup is newer, because the clock can have been wrong. A truncated
+    file does not count, so that it cannot take the place of a good backup. All processes sort the
+    files in the same way, so two schedules in one directory never delete the newest backup.
     """
     backups = []
     for path in saved.parent.glob(prefix + "*"):
@@ -309,7 +369,11 @@ def _delete_old(saved: Path, prefix: str, keep: int) -> None:
 
 @contextmanager
 def _skip_on_error(path: Path) -> Iterator[None]:
-    """An old file must not fail the backup: a schedule would repeat it until the disk is full."""
+    """Turn an OSError for the old file `path` into a warning.
+
+    The new backup is already saved. If it counted as failed, a schedule would save another one each
+    minute, until the disk is full.
+    """
     try:
         with suppress(FileNotFoundError):  # another schedule has deleted it
             yield
@@ -320,6 +384,12 @@ def _skip_on_error(path: Path) -> Iterator[None]:
 async def _download_from_any(
     arguments: argparse.Namespace, file: BinaryIO, progress: ProgressReport
 ) -> None:
+    """Download a backup into `file` from the first member in ADDR that can send one.
+
+    Raises:
+        ConfigError: a setting is wrong, so another member would not help.
+        Rejected: all members have failed. The message has the error of each one.
+    """
     config = client_config(arguments)
     errors = dict[str, str]()
     for address in arguments.addresses:
@@ -346,15 +416,19 @@ async def _download_from_any(
 async def _download(
     node: NodeApi, arguments: argparse.Namespace, file: BinaryIO, progress: ProgressReport
 ) -> None:
+    """Replace the content of `file` by a backup of `node`. `--timeout` applies to each chunk."""
     file.seek(0)
     file.truncate()
+    # The empty id begins a new backup.
     chunk = await node.backup("", timeout=arguments.timeout, stale=arguments.stale)
     update = progress.step("receiving")
     while True:
         file.write(chunk.data)
+        # True if this chunk has crossed a multiple of `_SYNC_BYTES`.
         if file.tell() % _SYNC_BYTES < len(chunk.data):
             sync_file(file.fileno())
         update(file.tell(), chunk.total_bytes)
+        # `total_bytes` is 0 while the member does not know the size yet.
         if 0 < chunk.total_bytes <= file.tell():
             return
         chunk = await node.backup(chunk.backup_id, timeout=arguments.timeout)
@@ -365,11 +439,13 @@ def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         with ProgressReport() as progress:
             backup = read_backup(arguments.path, progress.step("verifying"))
     except StorageCorrupted as error:
-        raise Rejected(str(error)) from error  # for the exit code
+        # A damaged file has exit code 1. As a StorageError it would have 2, like an unreadable one.
+        raise Rejected(str(error)) from error
     _print_backup(f"{arguments.path} is valid", arguments.path, backup, raw=arguments.raw)
 
 
 def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Verify a backup, and create the log of a new cluster with one member from it."""
     path = arguments.path
     address = reachable_address("--address", arguments.address)
     with ProgressReport() as progress:
@@ -403,6 +479,7 @@ def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _print_backup(result: str, path: Path, backup: VerifiedBackup, *, raw: bool) -> None:
+    """Print the summary of a backup. The text for people begins with `result`."""
     header = backup.header
     created = datetime.fromtimestamp(header.time, UTC)
     uid = header.snapshot.membership.cluster_uid

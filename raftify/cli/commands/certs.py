@@ -1,4 +1,10 @@
-"""`raftify-cli secret` and `certs`: create the secret and the certificates of a cluster."""
+"""`raftify-cli secret` and `certs`: create the secret and the certificates of a cluster.
+
+These commands only use local files, and contact no node. A certificate has one of two signers. If
+`certs init` has created an authority in `--dir`, that authority signs. Otherwise the secret of the
+cluster signs, so that a program can get fewer rights than the secret would give it. Only the
+certificates of an authority can be revoked, because nodes with a secret have no revocation list.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +49,7 @@ def _secret(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     if path is None:
         print_result({"secret": secret}, secret, raw=arguments.raw)
         return
-    # An existing file can be the only copy of the secret of a cluster.
+    # The mode "x" replaces no file, because that file can be the only copy of a secret.
     with open(path, "x", encoding="ascii", opener=partial(os.open, mode=0o600)) as file:
         file.write(f"{secret}\n")
     print_result({"file": str(path)}, f"wrote a new secret to {path}", raw=arguments.raw)
@@ -82,6 +88,7 @@ def add_certs(commands: Commands) -> None:
 
 
 def _authority() -> type[Authority]:
+    """Return the class `Authority`. It is imported late, because `cryptography` loads slowly."""
     from raftify.raft.transport.connection.authority import Authority  # noqa: PLC0415 - loads cryptography
 
     return Authority
@@ -101,6 +108,7 @@ def _default_secrets(directory: Path) -> tuple[Secret, ...] | None:
 
 
 def _issue(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Issue a certificate for each name, signed by the authority in `--dir` or by the secret."""
     from raftify.raft.transport.connection.authority import has_authority, issue_from_secret  # noqa: PLC0415 - loads cryptography
 
     directory, role = arguments.dir, arguments.role

@@ -1,4 +1,15 @@
-"""The commands that change a cluster: `member`, `init`, `transfer`, `snapshot`, `accept-shape`."""
+"""The commands that change a cluster: `member`, `init`, `transfer`, `snapshot`, `accept-shape`.
+
+Most commands make one call of `RaftServiceClient` and print its result. The nodes decide whether a
+change is safe. `member list` changes nothing, and fails if there is no leader or if a member
+reports a problem. `member can-stop` and `member replace` are in `repair/members.py`.
+
+Operators know their machines by name, but the API uses node ids, and a machine gets a new id with
+each new disk. So the commands translate in both directions. For example, `member promote beta`
+looks up the id 5 of the machine beta, and an error about "node 5" is shown with "beta (node 5)".
+While a machine replaces a lost disk, it has two ids. `member remove` then removes both, and the
+other commands refuse the name.
+"""
 
 from __future__ import annotations
 
@@ -39,13 +50,16 @@ from raftify.raft.client import RaftServiceClient
 from raftify.raft.peers import ClusterView, Membership, Peer, Peers
 from raftify.raft.wire.report import describe_membership
 
-#: Default time limit of changes in seconds. It includes elections and the catch-up of a learner.
+#: Default time limit of a change, in seconds. It leaves time for an election, and for a learner to
+#: catch up.
 _CHANGE_TIMEOUT: Final = 30.0
-#: Seconds to wait for the machine names in a message. Without them, it is still correct.
+#: Seconds to wait for the machine names that `_named` adds. The wait is short, because a message is
+#: also correct without the names.
 _NAMES_TIMEOUT: Final = 2.0
-#: Default time limit of `snapshot` in seconds. After it, the node still completes the snapshot.
+#: Default time limit of `snapshot`, in seconds. The node completes the snapshot also after it.
 _SNAPSHOT_TIMEOUT: Final = 600.0
 
+#: A function that makes a membership change, and returns the new membership.
 MemberCommand = Callable[[RaftServiceClient, argparse.Namespace], Awaitable[Membership]]
 T = TypeVar("T")
 
@@ -132,7 +146,8 @@ def _add_removal_commands(members: Commands) -> None:
     )
     _add_ids(remove)
     _add_force(remove)
-    exclusive = remove.add_mutually_exclusive_group()  # --block makes a second change
+    # --block changes the membership before the removal does, and --if-index fits only one change.
+    exclusive = remove.add_mutually_exclusive_group()
     _add_if_index(exclusive)
     exclusive.add_argument(
         "--block", action="store_true", help="also block their machines, so that they cannot return"
@@ -191,6 +206,8 @@ def _add_change(
 
 
 def _call(arguments: argparse.Namespace, call: Callable[[RaftServiceClient], Awaitable[T]]) -> T:
+    """Run `call` with a new client. Add the machine names to the message of its error."""
+
     async def run() -> T:
         async with open_client(arguments) as client:
             try:
@@ -212,7 +229,7 @@ async def _named(client: RaftServiceClient, text: str) -> str:
 
 
 async def _id(client: RaftServiceClient, member: int | str) -> int:
-    """Return the id for a result of `id_or_name`, or raise ConfChangeRejected."""
+    """Return the id for a result of `id_or_name`. Raise ConfChangeRejected unless it is unique."""
     first, *others = ids_of(member, (await client.get_cluster_view()).membership)
     if others:
         raise ConfChangeRejected(
@@ -222,7 +239,7 @@ async def _id(client: RaftServiceClient, member: int | str) -> int:
 
 
 def _check_unique(members: Sequence[object]) -> None:
-    """Report this mistake before the names are resolved, which needs the cluster."""
+    """Raise ConfigError if an argument occurs twice. This check needs no running cluster."""
     for each in (each for each in members if members.count(each) > 1):
         raise ConfigError(f"{each} occurs twice")
 
@@ -271,12 +288,15 @@ def voter(text: str) -> Peer | int | str:
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Print the members and their problems. Fail if there is a problem or no leader."""
+
     async def ask() -> tuple[ClusterView, list[str]]:
         async with open_client(arguments) as client:
             view = await client.get_cluster_view()
             async with open_poller(arguments, client.addresses(), arguments.timeout) as poller:
                 await poller.status()
-        # Unlike `status`, this command ignores members that only this machine cannot reach.
+        # Only the problems that members report count. Unlike `status`, this command therefore
+        # ignores a member that only this machine cannot reach.
         reports = sorted(poller.observations.reports().items())
         found = [(i, own) for i, report in reports for own in report.problems]
         return view, [f"node {i}: {own.text}" for i, own in found if not own.is_warning]
@@ -339,6 +359,11 @@ async def _member_ids(client: RaftServiceClient, members: Sequence[int | str]) -
 
 
 async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    """Remove members. With `--block`, first block their machines, so that they cannot join again.
+
+    Without `--block`, an id that is not a member causes only a warning, so that the command can be
+    repeated.
+    """
     membership = (await client.get_cluster_view()).membership
     ids = [i for member in arguments.ids for i in ids_of(member, membership)]
     for missing in (i for i in ids if not membership.is_member(i)):
@@ -349,6 +374,8 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
             )
         print_warning(f"node {missing} is not a member")
     if arguments.block:
+        # With certificates, a block applies to the name in the certificate. The `machine_name` of a
+        # member without a name is its address, and blocking that would not reject the machine.
         has_tls = (await client.inspect()).security == "tls"
         for unnamed in (i for i in ids if has_tls and not membership.peers[i].name):
             raise ConfChangeRejected(
@@ -357,7 +384,7 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
             )
         names = {membership.peers[i].machine_name for i in ids}
         membership = await client.block_machines(sorted(names))
-        # A machine has two ids while it replaces a lost disk.
+        # A machine has two ids while it replaces a lost disk. Both must lose their rights.
         ids = sorted({*ids, *(i for i, p in membership.peers.items() if p.machine_name in names)})
     return await client.change_config(
         remove=ids, force=arguments.force, if_index=arguments.if_index
@@ -365,6 +392,7 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
 
 
 async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    """Block or unblock machines. Warn of each blocked machine that is still a member."""
     if arguments.unblock:
         blocked = (await client.get_cluster_view()).membership.blocked_names
         for name in (name for name in arguments.names if name not in blocked):
@@ -393,6 +421,7 @@ async def _update(client: RaftServiceClient, arguments: argparse.Namespace) -> M
 
 
 async def _leave_joint(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
+    # An empty change leaves the joint configuration.
     return await client.change_config(ConfChangeV2(), if_index=arguments.if_index)
 
 
@@ -469,6 +498,7 @@ def _snapshot(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _accept_shape(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Print the data that a switch to the shape would delete. With `--yes`, also switch."""
     from raftify.objects.leader.shapes import accept_request  # noqa: PLC0415 - it delays the start
 
     request = accept_request(arguments.shape, is_confirmed=arguments.yes)

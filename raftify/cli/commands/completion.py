@@ -1,4 +1,7 @@
-"""`raftify-cli completion`: a static script, so that the Tab key does not start Python."""
+"""`raftify-cli completion`: prints a script for shell completion.
+
+The script lists all commands and options, so the Tab key does not have to start Python.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +13,8 @@ from raftify.errors.arguments import require_extra
 
 
 def add_completion(commands: Commands, program: argparse.ArgumentParser) -> None:
+    """Add the command `completion`. `program` is the parser of the whole program."""
+
     def run(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         require_extra("completion", "shtab", "shell completion")
         import shtab  # noqa: PLC0415 - optional
@@ -24,6 +29,7 @@ def add_completion(commands: Commands, program: argparse.ArgumentParser) -> None
 
 
 def _mark_paths(parser: argparse.ArgumentParser, mark: object) -> None:
+    """Set shtab's `mark` on each argument that takes a path, so that the shell offers files."""
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
             for command in action.choices.values():

@@ -1,6 +1,8 @@
 """`raftify-cli describe`: the commands that inspect log directories and running nodes.
 
-They change nothing. `describe_directory` contains the part for log directories.
+They change nothing. This module defines the arguments of all of them, and runs `node` and
+`metrics`. `describe_directory.py` runs `logs` and `metadata`, `describe_service.py` runs the
+commands for the coordination service, and `cli/objects/tables.py` runs `tables` and `records`.
 """
 
 from __future__ import annotations
@@ -48,6 +50,7 @@ from raftify.raft.wire.report import Metrics, NodeReport, describe_membership, m
 _TIMEOUT: Final = 5.0
 _NO_DECODERS: Final = Decoders()
 
+#: The fields of `PeerMetrics` that `describe node` shows, and the titles of their columns.
 _PROGRESS_COLUMNS: Final = {
     "matched": "match",
     "next_idx": "next",
@@ -57,6 +60,7 @@ _PROGRESS_COLUMNS: Final = {
     "inflight": "in flight",
     "pending_snapshot": "snapshot",
 }
+#: The fields of `PeerMetrics` that `describe metrics` shows.
 _PEER_METRICS: Final = ("matched", "next_idx", "state", "last_contact_seconds")
 
 
@@ -167,6 +171,7 @@ def _records(arguments: argparse.Namespace, _defaults: Decoders) -> None:
 
 
 def _add_service(group: Commands) -> None:
+    """Add `keys`, `locks` and `queues`, which show the data of the coordination service."""
     for subject, purpose in (
         ("keys", "show keys of the coordination service with their values"),
         ("locks", "show the locks and elections with their holders and waiters"),
@@ -227,7 +232,7 @@ def _metrics(arguments: argparse.Namespace, _defaults: Decoders) -> None:
 
 
 def _decoders(arguments: argparse.Namespace, defaults: Decoders) -> Decoders:
-    """Return the decoders that the arguments name, and `defaults` for the others."""
+    """Return the decoders of `--decoder` and `--machine`; without an option, that in `defaults`."""
     decoder, machine = defaults.decoder, defaults.machine
     if getattr(arguments, "decoder", None) is not None:
         decoder = import_callable(arguments.decoder)
@@ -314,13 +319,14 @@ def _log_rows(report: NodeReport) -> list[tuple[str, object]]:
 
 
 def _print_progress(console: Console, metrics: Metrics, titles: Mapping[str, str]) -> None:
-    """Print the fields of `PeerMetrics` that `titles` names. Only a leader has them."""
+    """Print the fields of `PeerMetrics` that `titles` names. Only a leader has these metrics."""
     peers = metrics.as_dict()["peers"]
     names = {i: peer.name for i, peer in metrics.membership.peers.items()}
     rows = [
         (names.get(i), i, *(_metric_text(name, peers[str(i)][name]) for name in titles))
         for i in sorted(metrics.peers)
     ]
+    # Omit the first column if no machine has a name.
     first = 0 if any(names.values()) else 1
     if rows:
         columns = ("name", "id", *titles.values())[first:]

@@ -1,4 +1,10 @@
-"""`raftify-cli describe logs` and `describe metadata`: the content of a log directory."""
+"""`raftify-cli describe logs` and `describe metadata`: show the content of a log directory.
+
+The commands read with `LogReader`, so the node may be running. It can then compact entries before
+they are printed, and `describe logs` continues with the first entry that remains. Each entry is
+printed when it is read, so a log can be larger than the memory. `describe logs --archive` shows the
+compacted entries in an archive in the same form.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +39,7 @@ from raftify.raft.storage.history.log_reader import LogReader
 from raftify.raft.wire.records import SnapshotDescriptor
 from raftify.raft.wire.report import describe_membership
 
+#: The widths of the columns of `describe logs`, in characters.
 _KIND_WIDTH: Final = len("conf-change-v2")
 _SIZE_WIDTH: Final = 8
 _MIN_TEXT_WIDTH: Final = 16
@@ -98,7 +105,7 @@ def describe_logs(path: Path, selection: Selection, *, raw: bool, decoders: Deco
 
 
 def _warn_unregistered_reader(reader: LogReader) -> None:
-    """Print a warning if a node that starts now could not detect `reader`."""
+    """Warn if `reader` has no lock. A node that starts could overwrite the pages that it reads."""
     if not reader.is_registered_reader:
         print_warning(
             f"no write permission for {reader.path}, so it is read without a lock: do not start a "
@@ -126,6 +133,7 @@ def describe_archive(path: Path, selection: Selection, *, raw: bool, decoders: D
 
 
 def _with_transactions(decoders: Decoders, reader: LogReader | None) -> Decoders:
+    """Return `decoders` with a decoder for the entries of a `State` class in this log."""
     from raftify.cli.objects.entries import EntryTexts  # noqa: PLC0415 - it delays the start
 
     return replace(decoders, transactions=EntryTexts(reader).describe)
@@ -140,6 +148,8 @@ def _read_entries(reader: LogReader, low: int, high: int) -> Iterator[Entry]:
                 low = entry.index + 1
         except Compacted:
             reader.refresh()
+            # If the log still has the entry, compaction is not the cause, and a retry would not
+            # end.
             if reader.first_index <= low:
                 raise
             low = reader.first_index
@@ -170,6 +180,7 @@ def _print_table(entries: Iterator[Entry], high: int, term: int, decoders: Decod
     term_width = max(len("term"), len(str(term)))
     text_width = max(
         _MIN_TEXT_WIDTH,
+        # Each of the four gaps between the columns has two spaces.
         console.width - index_width - term_width - _KIND_WIDTH - _SIZE_WIDTH - 4 * 2,
     )
     console.print(
@@ -313,8 +324,8 @@ def _metadata_rows(metadata: Json) -> list[tuple[str, object]]:
         ("term", metadata["term"]),
         ("voted for", f"node {metadata['vote']}" if metadata["vote"] else None),
         ("entries", format_range(metadata["first_index"], metadata["last_index"])),
-        # The commit index is written with the next entries (decision 0007), so the node can be
-        # ahead.
+        # The commit index is written only with the next entries (decision 7), so the node can know
+        # a higher one.
         ("committed up to", f"{metadata['commit']} or later"),
         ("snapshot", _snapshot_text(metadata["snapshot"])),
     ]

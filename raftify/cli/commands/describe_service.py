@@ -1,4 +1,8 @@
-"""`raftify-cli describe keys`, `locks` and `queues`: the data of the coordination service."""
+"""`raftify-cli describe keys`, `locks` and `queues`: show the data of the coordination service.
+
+The commands read the data in pages, so that no response is large. All pages of the keys belong to
+one revision. The pages of the locks and of the queues can belong to different revisions.
+"""
 
 from __future__ import annotations
 
@@ -18,8 +22,9 @@ from raftify.errors import QueryFailed, UnsupportedCommand
 
 T = TypeVar("T")
 
+#: The width of a line in the list of keys, in characters.
 _COLUMNS: Final = 80
-#: A list shows this many characters of a value, also after a long key.
+#: The list of keys has room for at least this many characters of a value, also after a long key.
 _MIN_PREVIEW: Final = 20
 
 
@@ -29,6 +34,7 @@ async def open_service(arguments: argparse.Namespace) -> AsyncIterator[StoreCall
     async with open_client(arguments) as client:
         caller = StoreCaller(client)
         try:
+            # Only the coordination service answers this query.
             await caller.read(Coordination.current_revision)
         except (QueryFailed, UnsupportedCommand) as error:
             raise QueryFailed(
@@ -58,6 +64,7 @@ async def _print_pages(
     arguments: argparse.Namespace,
     what: str,
 ) -> None:
+    """Print each page with `show`, up to `--limit` rows. `what` names the rows in messages."""
     count = 0
     limit = arguments.limit
     async with aclosing(pages):
@@ -73,7 +80,7 @@ async def _print_pages(
 
 
 def _field(name: str, data: bytes) -> dict[str, Any]:
-    """Return `name` with the text, or `name_hex` if the bytes are not printable UTF-8."""
+    """Return `{name: text}` for JSON, or `{name_hex: hex}` if `data` is not printable UTF-8."""
     return {key.replace("data", name): value for key, value in bytes_content(data).items()}
 
 
@@ -88,15 +95,16 @@ async def _print_value(caller: StoreCaller, key: bytes, *, raw: bool) -> None:
 
 
 async def _keys(caller: StoreCaller, prefix: bytes) -> AsyncGenerator[list[StoredKey], None]:
-    key = prefix or b"\0"
-    revision = 0
+    """Yield the keys with `prefix` in pages, all at the revision of the first page."""
+    key = prefix or b"\0"  # the lowest key; an empty key is invalid
+    revision = 0  # the current revision
     while key:
         revision, kvs, key = await caller.read(Coordination.page, key, prefix_end(prefix), revision)
         yield kvs
 
 
 def _print_keys(kvs: Sequence[StoredKey], *, raw: bool) -> None:
-    """Print lines instead of a table, which would cut the keys that an operator must copy."""
+    """Print a line for each key. A table would cut the keys, which an operator must copy."""
     for kv in kvs:
         if raw:
             numbers = {name: getattr(kv, name) for name in StoredKey._fields[2:]}
@@ -109,6 +117,7 @@ def _print_keys(kvs: Sequence[StoredKey], *, raw: bool) -> None:
 
 
 async def _locks(caller: StoreCaller) -> AsyncGenerator[list[Contender], None]:
+    """Yield the holders and waiters of all locks and elections in pages."""
     lock, position = b"", 0
     while page := await caller.read(Coordination.lock_page, lock, position):
         yield page
@@ -117,6 +126,7 @@ async def _locks(caller: StoreCaller) -> AsyncGenerator[list[Contender], None]:
 
 def _print_locks(contenders: Sequence[Contender], *, raw: bool) -> None:
     rows = []
+    # `lock` is the name of the lock with a final slash, which is not shown.
     for lock, position, owner, token, ttl in contenders:
         if raw:
             numbers = {"position": position, "token": token, "ttl_seconds": ttl}

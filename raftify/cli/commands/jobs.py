@@ -1,4 +1,8 @@
-"""The arguments of `raftify-cli jobs`. `cli/objects/jobs.py` runs these commands."""
+"""The arguments of `raftify-cli jobs`.
+
+`cli/objects/jobs.py` runs these commands. It is imported only when one of them runs, because it
+loads the replicated objects, which would delay the start of all other commands.
+"""
 
 from __future__ import annotations
 
@@ -9,7 +13,7 @@ from typing import Final
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_address, add_command, add_group, log_index
 
-#: Default time limit of each request in seconds. It includes an election.
+#: Default time limit of each request, in seconds. It leaves time for an election.
 _TIMEOUT: Final = 30.0
 
 
@@ -22,6 +26,7 @@ def add_jobs(commands: Commands) -> None:
         _list,
         details="The class is not needed. ADDR can also be a data directory or a backup file.",
     )
+    # `open_source` reads --until, which this command does not have.
     listing.set_defaults(until=None)
     add = listing.add_argument
     add("--limit", type=log_index, default=100, metavar="N", help="default: 100; 0 shows all")

@@ -1,4 +1,28 @@
-"""The command `raftify-cli recover`, which continues a cluster after the loss of its majority."""
+"""The command `raftify-cli recover`, which continues a cluster after the loss of its majority.
+
+Without a majority, a cluster can commit nothing, not even the removal of the lost members. So the
+command changes the log directory of one stopped node. `RecordStorage.recover` makes this node the
+only member of a new cluster with a new UID. All entries count as committed, and the term rises by
+10^9. This module opens the right log, shows it, and asks the operator to confirm.
+
+Example: the nodes 2 and 3 are lost. The log of node 1 ends at index 7 in term 3, and its commit
+index is 4. After `recover`, node 1 is the only voter, its commit index is 7, and its term is
+1,000,000,003. The entries 5 to 7 are kept, because the lost leader may have acknowledged them.
+
+The command also accepts a copied directory. If a node has already moved the copied log to `old-N`
+and has no entries since, the command moves that log back before it asks.
+
+The command sees no other machine. `survivor` (`repair/new_cluster.py`) checks that the majority is
+lost, and selects the node. Its input comes from `recover --last-entry`, which only prints a
+`LogSummary`.
+
+Invariants:
+
+- The log of a running node is never recovered, because that node has locked the directory.
+- No cluster is created without the answer "yes" or the option `--yes`.
+- The command can be repeated, also after a crash.
+- The file `CONFLICT`, which prevents the start of `serve`, is deleted only after the recovery.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +48,7 @@ from raftify.raft.storage.records.directory import (
 )
 from raftify.raft.storage.records.store import RecordStorage
 
+#: The operator reads this text before the confirmation.
 _EXPLANATION: Final = (
     "This node becomes the only member of a new cluster, with all entries of this log. Other "
     "machines can then join with empty directories.\n"
@@ -79,7 +104,8 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         if not arguments.yes:
             _confirm()
         storage.recover(address)
-        (arguments.path / CONFLICT_FILE).unlink(missing_ok=True)  # this log is now the valid one
+        # This log now defines the cluster, so it no longer contradicts the log of a leader.
+        (arguments.path / CONFLICT_FILE).unlink(missing_ok=True)
         after = _describe(storage)
     finally:
         storage.close()
@@ -93,9 +119,14 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _open_storage(path: Path) -> RecordStorage:
-    """Open a log directory that has entries. Raises what `LogReader.open` and `create` raise.
+    """Open the log that the command continues, and lock its directory.
 
-    `Raft.open` sets the log of a copied directory aside. It is continued if there is no newer one.
+    `Raft.open` moves the log of a copied directory to a subdirectory, and creates an empty log. If
+    the current log has no entries, this function moves the newest log with entries back.
+
+    Raises:
+        NotALogDirectory: the directory has no log with entries.
+        StorageError: the log is corrupted, or a running node has locked it.
     """
     try:
         with LogReader.open(path) as log:
@@ -113,6 +144,7 @@ def _open_storage(path: Path) -> RecordStorage:
 
 
 def _describe(storage: RecordStorage) -> dict[str, object]:
+    """Return the identity, the end of the log and the other members, as values for JSON."""
     identity = storage.identity()
     assert identity is not None  # the log has entries
     membership, last_index = storage.membership(), storage.last_index()
@@ -133,6 +165,7 @@ def _describe(storage: RecordStorage) -> dict[str, object]:
 
 
 def _print_log(log: dict[str, object]) -> None:
+    """Print a result of `_describe`, and the consequences of a recovery."""
     members = log["other_members"]
     assert isinstance(members, dict)
     rows = (

@@ -1,6 +1,29 @@
-"""`raftify-cli serve`: runs a node of the coordination service or of a `State` class.
+"""`raftify-cli serve`, which runs a node, and `raftify-cli quota`.
 
-`raftify-cli quota` shows and changes the quota of the coordination service.
+`serve` runs a node of the coordination service, or of the `State` class in its argument. It loads
+the settings, configures the logs, and starts the node and the optional HTTP port. It prints one
+line when the node has a leader and has caught up, and stops the node after SIGTERM or SIGINT.
+
+A supervisor such as systemd restarts the process after a failure. That repairs most failures, but
+some restarts are useless or dangerous. So `serve` reports these failures as ConfigError or
+StorageError, for which `main` returns exit code 2. The unit in `deploy/systemd` does not restart
+after this code.
+
+Example: node 2 has committed entry 7, but the leader has another entry 7, because a disk was
+restored from an old copy. Node 2 stops with CommittedLogConflict, and may have the only copy of an
+acknowledged write. After a restart, a snapshot of the leader could replace its log. Kubernetes
+restarts a process after each exit code, so `serve` also writes the file `CONFLICT` into the data
+directory.
+
+`quota` shows and changes the limits for the data and the history of the coordination service.
+
+Invariants:
+
+- `serve` does not start while `CONFLICT` exists. `recover` deletes the file.
+- The exit code is 2 for wrong settings, for errors of the storage, and if the other nodes reject
+  this node, for example at its start after a removal. It is 1 for a rejected certificate, because a
+  restart can help.
+- The exit code is 0 after SIGTERM or SIGINT, and when the node has applied its own removal.
 """
 
 from __future__ import annotations
@@ -103,7 +126,12 @@ def add_serve(commands: Commands) -> None:
 
 
 def _load_config(arguments: argparse.Namespace) -> Config:
-    """Return the settings. The options for the protection win over the variables."""
+    """Return the settings from the file of `--config`, the environment and the options.
+
+    The options for the protection take precedence. `--secret-file`, `--certs` and `--insecure` each
+    hide a secret in the environment, and `--secret-file` also hides its certificate directory.
+    Otherwise a secret and certificates could both be set, which is an error.
+    """
     if arguments.certs == "":  # for example, from a shell variable that is not set
         raise ConfigError("--certs is empty: pass a directory, or omit the option for no TLS")
     secret = secret_option(arguments)
@@ -119,16 +147,18 @@ def _load_config(arguments: argparse.Namespace) -> Config:
 
 
 def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Run a node until it stops. Convert its failure to the error with the right exit code."""
     level = arguments.log_level.upper()
     as_json = arguments.log_format == "json"
     if as_json:
-        configure_logs(level, as_json=True)  # for the errors of the next steps
+        configure_logs(level, as_json=True)  # so that errors of the next steps are JSON, too
     config = _load_config(arguments)
     if arguments.state is not None and arguments.gateway is not None:
         raise ConfigError("--gateway belongs to the coordination service: omit it or the class")
     if arguments.console and arguments.http is None:
         raise ConfigError("--console needs a port: add --http HOST:PORT")
     conflict = Path(arguments.data_dir, CONFLICT_FILE).absolute()
+    # The error below quotes the file, so a link must not lead to another file.
     reject_links(conflict.parent, LOG_NAMES)
     if conflict.exists():
         raise StorageError(
@@ -137,26 +167,31 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             "this data with `raftify-cli recover`; see docs/operations/recovery.md. It stopped "
             f"with CommittedLogConflict: {conflict.read_text('utf-8', 'replace')}"
         )
-    # Unlike `bug-report`, this works while the event loop is blocked.
+    # SIGUSR1 writes the stacks of all threads to standard error. Unlike `bug-report`, this works
+    # while the event loop is blocked.
     if sys.platform != "win32":
         faulthandler.register(signal.SIGUSR1, file=2)
-    # First, because the module may configure logging.
+    # The user's module may configure logging, so it is imported before `configure_logs`.
     state = None if arguments.state is None else import_callable(arguments.state)
     configure_logs(level, as_json=as_json)
+    # The signal handlers cancel the main task, so a cancellation is a normal stop.
     with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             runner.run(_run_node(state, config, arguments))
         except CommittedLogConflict as error:
-            # After a restart, a snapshot could replace this data. Kubernetes ignores the exit code.
+            # After a restart, a snapshot could replace this log. Kubernetes ignores the exit code,
+            # so the file prevents the restart. A failed write must not hide the conflict.
             with suppress(OSError, StorageError):
                 with open(conflict, "w", encoding="utf-8", opener=private_opener) as file:
                     file.write(str(error))
                 sync_directory(conflict.parent)
             raise StorageError(str(error)) from error
         except CertificateRejected:
-            raise  # it can be the certificate of the leader, so a restart can help
+            # Exit code 1: the wrong certificate can be the leader's, so a restart can help.
+            raise
         except PeerRejected as error:
-            # Exit code 2: restarted members of a recovered cluster could elect their own leader.
+            # Exit code 2. For example, `recover` has replaced this node's cluster. If the old
+            # members were restarted, they could elect a leader beside the new cluster.
             raise StorageError(str(error)) from error
         except StateMachineError as error:
             if isinstance(error.__cause__, ConfigError):  # a restart cannot help
@@ -165,6 +200,7 @@ def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -> None:
+    """Run a node of the class `state`, or with None of the coordination service, until it stops."""
     # Other commands start faster without these modules.
     from raftify.coordination.start import serve  # noqa: PLC0415
     from raftify.monitoring.http import serve_http  # noqa: PLC0415
@@ -177,9 +213,11 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
     if state is not None:
         from raftify.objects.node import Node  # noqa: PLC0415
 
-        start = partial(Node, state, subprocess=sys.platform != "win32")  # it needs `fork`
+        # The child process for commands needs `fork`, which Windows lacks.
+        start = partial(Node, state, subprocess=sys.platform != "win32")
     node = start(
         address=arguments.address,
+        # A single item is passed as a string, because it can be a DNS name for all nodes.
         cluster=arguments.cluster if len(arguments.cluster) > 1 else arguments.cluster[0],
         data_dir=arguments.data_dir,
         backend=arguments.backend,
@@ -198,16 +236,17 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
             node, arguments.http, console=arguments.console, allowed_hosts=arguments.allow_host
         )
     )
+    # The HTTP port opens first, so that it answers health checks while the node starts.
     async with http, node:
         while True:
-            with suppress(DeadlineExceeded):  # the node logs the reason
+            with suppress(DeadlineExceeded):  # wait without limit; the node logs what it waits for
                 await node.raft.ready()
                 break
         values = {"node_id": node.raft.get_id(), "address": arguments.address}
         what = arguments.state or "the coordination service"
         who = with_names(f"node {values['node_id']}", node.raft.metrics().membership)
         text = f"{who} serves {what} at {arguments.address}"
-        with suppress(BrokenPipeError):  # the node does not depend on a reader
+        with suppress(BrokenPipeError):  # a closed standard output must not stop the node
             print_result(values, text, raw=arguments.raw or logs_json())
             sys.stdout.flush()
         await node.raft.wait_until_stopped()
@@ -230,6 +269,7 @@ def add_quota(commands: Commands) -> None:
 
 
 async def _quota(arguments: argparse.Namespace) -> None:
+    """Apply `--set` and `--history`, if given, and print the usage and the limits."""
     from raftify.cli.commands.describe_service import open_service  # noqa: PLC0415 - a slow import
     from raftify.coordination.store.quota import REMEDY  # noqa: PLC0415
     from raftify.coordination.store.state import Coordination  # noqa: PLC0415

@@ -1,4 +1,16 @@
-"""`raftify-cli status` and `console`: the state of a whole cluster."""
+"""`raftify-cli status` and `console`: show the state of a whole cluster.
+
+`monitoring/` polls the members and derives the `ClusterStatus`. This module prints it: the problems
+first, and then a table of the members. `--wait` polls until the cluster is healthy, and `--watch`
+prints the status each second. `console` serves a web page with the status until SIGTERM or SIGINT.
+
+Scripts decide by the exit code of `status`, so it is 0 only for a healthy cluster, also if the
+reader has closed the output.
+
+The table must fit into a terminal without a cut number. So it omits columns without values, shows a
+term or a version that all members share in a line above it, and continues in a second table if it
+is still too wide.
+"""
 
 from __future__ import annotations
 
@@ -46,9 +58,10 @@ exit codes:
   2  invalid usage or arguments
   3  there is no leader, or this machine cannot find out
 """
-#: Columns of the table if the output is not a terminal.
+#: The maximum width of a table in characters, if the output is not a terminal.
 _WIDTH: Final = 80
-#: An insecure cluster has a warning instead.
+#: The line for each value of `ClusterStatus.security`. "insecure" has none, because the status has
+#: a warning for it.
 _SECURITY_TEXTS: Final = {
     "loopback": "no secret; only programs on the same machine can connect",
     "secret": "encrypted, with a secret",
@@ -124,17 +137,20 @@ async def _serve_console(arguments: argparse.Namespace) -> None:
 
 
 def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
-    # gRPC prints a line for each failed TLS handshake, and these hide the status with the cause.
+    # By default, gRPC prints a line for each failed TLS handshake. These lines would hide the
+    # status, which names the cause.
     os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
     status = asyncio.run(_observe(arguments))
     return 0 if status.healthy else 1 if status.leader_id else 3
 
 
 async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
+    """Wait for a healthy cluster if `--wait` is given. Print the status, and return it."""
     console = make_console()
     deadline = time.monotonic() + arguments.wait
     async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
         poller.observations.expected_voters = arguments.voters
+        # The problems that a terminal has already shown as the reason for the wait.
         announced = set()
         while not (status := await poller.status()).healthy and time.monotonic() < deadline:
             first = status.problems[0]
@@ -143,7 +159,8 @@ async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
                 announced.add(key)
                 print(f"waiting: {first.text}", file=sys.stderr)
             await asyncio.sleep(0.1)
-        with suppress(BrokenPipeError):  # `main` would return 0, which means healthy
+        # `main` would return 0 for this error, and 0 means healthy.
+        with suppress(BrokenPipeError):
             _print(console, status, arguments)
             while arguments.watch:
                 await asyncio.sleep(1)
@@ -180,8 +197,11 @@ def show_status(console: Console, status: ClusterStatus) -> None:
         return
     rows = [_cells(member) for member in status.members]
     columns = {name: [row[name] for row in rows] for name in rows[0]}
+    # The lag is known only if the leader answers. Otherwise the column "log" shows which member has
+    # the most entries.
     if any(lag is not None for lag in columns["lag"]):
-        del columns["log"]  # without a leader, it shows which member has the most entries
+        del columns["log"]
+    # The distinct known values of each column. A column without any is omitted.
     values = {name: set(cells) - {None} for name, cells in columns.items()}
     same = {name: values.pop(name).pop() for name in ("term", "version") if len(values[name]) == 1}
     if same:
@@ -202,7 +222,7 @@ def show_status(console: Console, status: ClusterStatus) -> None:
 def _tables(
     status: ClusterStatus, columns: dict[str, list[str]], max_width: int
 ) -> Iterator[Table]:
-    """Yield the table. Columns that do not fit continue in another one, after the name."""
+    """Yield tables of at most `max_width` characters. Each repeats the column of the machine."""
     widths = {name: max(map(cell_len, (name, *cells))) + 2 for name, cells in columns.items()}
     first, second, *others = columns
     parts = [[first, second]]
@@ -211,7 +231,8 @@ def _tables(
             parts.append([first])
         parts[-1].append(name)
     for part in parts:
-        width = sum(widths[name] for name in part)  # without it, rich would cut the numbers
+        # With an explicit width, rich does not cut the cells to fit the console.
+        width = sum(widths[name] for name in part)
         table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True, width=width)
         for name in part:
             table.add_column(name, justify="left" if name in (first, "role") else "right")
@@ -222,6 +243,7 @@ def _tables(
 
 
 def _cells(member: MemberStatus) -> dict[str, object]:
+    """Return the row of a member, by the title of the column. None is an unknown value."""
     days = member.certificate_days_left
     return {
         "machine": member.name or member.address,
@@ -240,15 +262,18 @@ def _cells(member: MemberStatus) -> dict[str, object]:
 
 
 def _since(problem: Problem) -> str:
+    """Return the start of a problem as the end of its line, such as " (since ..., 5 min ago)"."""
     if problem.seconds is None:
         has_no_start = problem.is_warning or problem.kind is ProblemKind.REJECTED
         return "" if has_no_start else " (start unknown)"
+    # After 12 hours, the time of day is not clear without the date.
     pattern = "%H:%M:%S %Z" if problem.seconds < 43200 else "%Y-%m-%d %H:%M %Z"
     start = time.strftime(pattern, time.localtime(time.time() - problem.seconds))
     return f" (since {start}, {_duration(problem.seconds)} ago)"
 
 
 def _duration(seconds: float | None) -> str | None:
+    """Return a duration in the largest unit that fits twice, such as "90 s" or "2 min"."""
     if seconds is None:
         return None
     for size, unit in ((86400, "d"), (3600, "h"), (60, "min"), (1, "s")):
