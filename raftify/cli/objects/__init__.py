@@ -1,1 +1,4 @@
-"""Shows the data of a `State` class without the class. It is imported on use, which takes long."""
+"""The commands that show the data and change the jobs of a `State` class, without the class.
+
+These modules load the replicated objects, which takes long. So the commands import them on use.
+"""

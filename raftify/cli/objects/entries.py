@@ -1,4 +1,17 @@
-"""EntryTexts: describes the log entries of a `State` class."""
+"""EntryTexts: describes the log entries of a `State` class, for `raftify-cli describe logs`.
+
+An entry has the changed records of its transactions. A value can be decoded without the class, but
+a key cannot: its bytes do not show its type. The types of the keys are in the shape, which is
+itself stored as a record. So `EntryTexts` takes the shape from the snapshot, from the first entries
+of the log, and from each entry that it describes. It shows a key in hexadecimal if the type is
+unknown, for example in an archive that begins after the entry with the shape.
+
+For example, the shape says that the table `accounts` has keys of the type `str`. An entry is then
+shown as `revision 12 transfer: accounts["ann"] = 70, del accounts["bob"]`.
+
+The text omits the records of the framework, such as jobs and sessions. It does not say whether the
+members have accepted the entry.
+"""
 
 from __future__ import annotations
 
@@ -19,16 +32,19 @@ from raftify.objects.values.shape import Shape
 from raftify.raft.sessions import split_snapshot, without_header
 from raftify.raft.storage import LogReader
 
-#: Without a snapshot, the first shape is among this many entries at the beginning of the log.
+#: This many entries at the beginning of the log are searched for a shape. A log without a snapshot
+#: of the records has its first shape there, and the selected entries can begin later.
 _FIRST_ENTRIES: Final = 100
-#: The headers of the arrays of an entry and of its base.
+#: The first bytes of each `ChangeEntry`. They are the MessagePack headers of its array of four
+#: fields, and of the pair `base`.
 _ENTRY_START: Final = b"\x94\x92"
 
 
 class EntryTexts:
-    """Learns the types of keys from the snapshot and the entries. Others are shown in hex."""
+    """Converts entries to text. `log` is searched for the shape; it is None for an archive."""
 
     def __init__(self, log: LogReader | None) -> None:
+        #: The layout of the keys of each table, by its stored name.
         self._keys: dict[str, KeyLayout] = {}
         if log is not None:
             with suppress(RaftifyError):  # a log must also be readable without its snapshot
@@ -38,6 +54,7 @@ class EntryTexts:
                     self.describe(without_header(entry.data) or b"", 0)
 
     def _read_snapshot(self, log: LogReader) -> None:
+        """Take the shape from the snapshot, if that belongs to a `State` class."""
         with log.open_snapshot() as opened:
             file = split_snapshot(opened)[1]
             if file.read(len(MAGIC)) != MAGIC:
@@ -45,18 +62,21 @@ class EntryTexts:
             file.seek(0)
             for block in read_records(file):
                 self._learn(dict(block).get(SHAPE))
+                # The records are sorted by key, so no later block can have the shape.
                 if not block or block[-1][0] >= SHAPE:
                     return
 
     def _learn(self, shape: bytes | None) -> None:
+        """Keep the key layouts of an encoded shape. Those of tables that it lacks remain known."""
         fields = Shape.decode(shape).fields if shape else {}
         self._keys |= {name: field.key for name, field in fields.items() if field.key}
 
     def describe(self, data: bytes, max_length: int | None) -> str | None:
-        """Return the transactions in a proposal, or None for other data.
+        """Return the transactions in a proposal as text, or None if it is no valid `ChangeEntry`.
 
         Args:
-            max_length: the rest is left out when the text is longer.
+            max_length: no further change is added when the text has more characters than this. The
+                caller cuts the text. None: no limit.
         """
         if not data.startswith(_ENTRY_START):
             return None
@@ -74,6 +94,7 @@ class EntryTexts:
         return text.removeprefix("; ") or f"revision {entry.head.revision}: no change"
 
     def _parts(self, entry: ChangeEntry) -> Iterator[str]:
+        """Yield the text of an entry in parts, so that a large entry is decoded only as needed."""
         for transaction in entry.transactions:
             has_shape = SHAPE in transaction.changes.records
             name = transaction.command or ("(change of shape)" if has_shape else "(jobs)")
@@ -82,9 +103,13 @@ class EntryTexts:
                 yield f"{',' if position else ':'} {change}"
 
     def _changes(self, changes: Changes) -> Iterator[str]:
+        """Yield a text for each deleted range and each changed record of the program's fields."""
         for low, high in changes.ranges:
+            # A stored key is the name of its field, a zero byte, and the key in the table. The keys
+            # of the framework have no name.
             name, _, first = low.partition(b"\0")
             if name:
+                # A range that extends to the end of its table is shown without an upper bound.
                 last = b"" if high == after_prefix(name + b"\0") else high[len(name) + 1 :]
                 field = name.decode()
                 yield f"del {field}[{self._key(field, first)}:{self._key(field, last)}]"
@@ -95,7 +120,9 @@ class EntryTexts:
                 yield f"del {place}" if value is None else f"{place} = {_json(show_value(value))}"
 
     def _key(self, field: str, key: bytes) -> str:
-        with suppress(KeyError, MalformedMessage):  # the end of a range can be a part of a key
+        """Return the text between the brackets of `field[...]`; hexadecimal for an unknown key."""
+        # The layout can be unknown, and the bound of a range need not be a complete key.
+        with suppress(KeyError, MalformedMessage):
             shown = show_key(self._keys[field], key)
             return _json(shown)[1:-1] if isinstance(shown, list) else _json(shown)
         return f"0x{key.hex()}" if key else ""

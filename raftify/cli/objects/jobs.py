@@ -1,4 +1,16 @@
-"""`raftify-cli jobs list`, `retry`, `drop` and `resume`."""
+"""`raftify-cli jobs list`, `retry`, `drop` and `resume`: the timers and effects of a `State` class.
+
+`list` reads the jobs in pages, from a cluster, a data directory or a backup (`open_source`). The
+dead letters come first, sorted by name, and then the timers and the jobs of each effect. The
+periodic commands are printed last.
+
+`retry` and `drop` send one `Operate` request for each dead letter, and stop at a failure. `resume`
+ends the pause of the jobs after a restore.
+
+With `--all`, the command reads a page of dead letters, changes them, and reads the page after the
+last name. For example, a page ends with "mail:17", and this job fails again at once. The next page
+begins after "mail:17", so the command retries the job only once, and ends.
+"""
 
 from __future__ import annotations
 
@@ -31,8 +43,10 @@ from raftify.objects.values.display import show_value
 from raftify.objects.values.methods import failure_message, is_failure, split_call
 from raftify.raft.client import RaftServiceClient
 
-#: The jobs of one page. `--all` sends their requests together, so that they share log entries.
+#: The maximum number of jobs in a page. `--all` sends the requests for a page concurrently, so that
+#: they share log entries.
 _PAGE_JOBS: Final = 128
+#: The end of the line that confirms each action.
 _DONE: Final = {"retry": "will run again", "drop": "is dropped"}
 
 
@@ -47,6 +61,7 @@ async def list_jobs(arguments: argparse.Namespace) -> None:
                     return
                 count += 1
                 _print_job(_described(job), raw=arguments.raw)
+        # Each page has all periodic commands, so the smallest page is sufficient.
         periods = (await read(PageRequest(limit=1, has_jobs=True))).periods
     for command, period in periods.items():
         _print_job(_described_period(command, period), raw=arguments.raw)
@@ -55,8 +70,9 @@ async def list_jobs(arguments: argparse.Namespace) -> None:
 
 
 async def _pages(read: ReadPage) -> AsyncIterator[list[JobRecord]]:
+    """Yield all jobs in pages, the dead letters first. Warn if the jobs are paused."""
     page = await read(PageRequest(limit=_PAGE_JOBS, has_jobs=True))
-    shape_of(page)
+    shape_of(page)  # raises if the data is not that of a `State` class
     if page.are_jobs_paused:
         print_warning("jobs are paused after a restore: `raftify-cli jobs resume` lets them run")
     while True:
@@ -67,17 +83,20 @@ async def _pages(read: ReadPage) -> AsyncIterator[list[JobRecord]]:
         yield jobs
         if not (page.has_more and jobs):
             return
+        # The lowest key after the last key of this page.
         low = page.records[-1][0] + b"\0"
         page = await read(PageRequest(low=low, limit=_PAGE_JOBS, has_jobs=True))
 
 
 def _described(job: JobRecord) -> dict[str, Any]:
+    """Return the fields of a job as `--json` prints them."""
     arguments, effect_arguments = (
         show_value(bytes(split_call(call)[1])) if call else None
         for call in (job.call, job.effect_call)
     )
     return {
         "name": job.name,
+        # Both WAITING and DELAYED mean that the job waits. They differ only in their clock.
         "state": "waiting" if job.state is JobState.DELAYED else job.state.name.lower(),
         "time": _time(job.time),
         "every": None,
@@ -93,12 +112,14 @@ def _described(job: JobRecord) -> dict[str, Any]:
 
 
 def _described_period(command: str, period: Period) -> dict[str, Any]:
+    """Return the next run of a periodic command in the form of `_described`."""
     job = JobRecord(PERIODIC_PREFIX + command, "", (0, 0), period.end, command)
     every = period.cron or f"{period.interval:.12g} s"
     return _described(job) | {"state": "periodic", "every": every, "key": None}
 
 
 def _time(seconds: float) -> str | None:
+    """Return a Unix time in ISO format and UTC. Return None for 0, which means no time."""
     try:
         return datetime.fromtimestamp(seconds, UTC).isoformat("T", "seconds") if seconds else None
     except (ValueError, OverflowError, OSError):  # a delay can end after the year 9999
@@ -106,7 +127,7 @@ def _time(seconds: float) -> str | None:
 
 
 def _print_job(job: dict[str, Any], *, raw: bool) -> None:
-    """Print lines instead of a table, which would cut the names that an operator must copy."""
+    """Print a job as lines. A table would cut the name, which an operator must copy."""
     if raw:
         print_json(job)
         return
@@ -121,6 +142,7 @@ def _print_job(job: dict[str, Any], *, raw: bool) -> None:
 
 
 def _call(name: str | None, arguments: object) -> str | None:
+    """Return the name of a command or an effect, with at most 500 characters of arguments."""
     return f"{name} {json.dumps(arguments, ensure_ascii=False):.500}" if arguments else name
 
 
@@ -143,21 +165,24 @@ async def operate(arguments: argparse.Namespace) -> None:
             await change(name)
         if not arguments.all:
             return
-        # The pages follow the names, so a job that fails again at once is not repeated forever.
+        # Each page begins after the last name of the previous page. So a job that fails again at
+        # once is not retried forever.
         count = 0
         async for jobs in _pages(query_pages(client, stale=False)):
             dead = [job.name for job in jobs if job.state is JobState.DEAD]
+            # All requests of the page end before an error closes the client.
             for error in await asyncio.gather(*map(change, dead), return_exceptions=True):
                 if error is not None:
                     raise error
             count += len(dead)
             if len(dead) < len(jobs):
-                break
+                break  # the dead letters come first, so later pages have none
         if not count and not arguments.raw:
             print("there are no dead letters")
 
 
 async def _send(client: RaftServiceClient, step: Operate) -> None:
+    """Send an operator's request to the leader. Raise Rejected if its transaction fails."""
     with needs_state_class():
         response = await client.request(operate_request(step))
     if is_failure(response):

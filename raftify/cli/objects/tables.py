@@ -1,4 +1,16 @@
-"""`raftify-cli describe tables` and `describe records`."""
+"""`raftify-cli describe tables` and `describe records`: show the data of a `State` class.
+
+The commands do not have the class. They decode the keys with the stored shape, which each page of
+records includes (`objects/store/pages.py`).
+
+`open_source` gives them one function that reads a page. For a cluster, it sends a query. For a data
+directory or a backup, it first builds the records (`rebuild.py`), and then answers the same query
+locally. The commands in `jobs.py` use it, too.
+
+For example, `describe records --table accounts --limit 0` reads up to 1,000 records, prints them,
+and requests the records after the last key. Each page of a cluster is a separate read, so a long
+list can have records of different revisions.
+"""
 
 from __future__ import annotations
 
@@ -36,6 +48,7 @@ from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.shape import Shape
 from raftify.raft.client import RaftServiceClient
 
+#: A function that returns the page for a request, from any source.
 ReadPage: TypeAlias = Callable[[PageRequest], Awaitable[RecordPage]]
 
 
@@ -53,6 +66,7 @@ def describe_records(arguments: argparse.Namespace) -> None:
 async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
     """Yield a function that reads pages from a cluster, a data directory or a backup."""
     source = ",".join(arguments.addresses)
+    # The parser has added a port to each host, so an argument without a colon is a path.
     if ":" not in source or Path(source).exists():  # noqa: ASYNC240 - the loop has no other task
         with rebuilt_records(Path(source), arguments.until) as reader:
 
@@ -68,6 +82,8 @@ async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
 
 
 def query_pages(client: RaftServiceClient, *, stale: bool) -> ReadPage:
+    """Return a function that reads pages from a cluster; with `stale`, without its leader."""
+
     async def read(request: PageRequest) -> RecordPage:
         with needs_state_class():
             return RecordPage.decode(await client.query(request.encode(), stale=stale))
@@ -88,6 +104,7 @@ def needs_state_class() -> Iterator[None]:
 
 
 def shape_of(page: RecordPage) -> Shape:
+    """Return the stored shape in a page. Raise ConfigError if the source has none."""
     if page.shape is None:
         raise ConfigError("there is no data of a State class")
     return Shape.decode(page.shape)
@@ -95,12 +112,14 @@ def shape_of(page: RecordPage) -> Shape:
 
 async def _describe_tables(arguments: argparse.Namespace) -> None:
     async with open_source(arguments) as read:
+        # A request without a field selects the number of records of each table.
         page = await read(PageRequest())
         counts = dict(page.records)
         while page.has_more and page.records:
             page = await read(PageRequest(low=page.records[-1][0] + b"\0"))
             counts.update(page.records)
     shape = shape_of(page)
+    # The counts come from the network, and `int` would raise ValueError for other bytes.
     if not all(count.isdigit() and len(count) <= 20 for count in counts.values()):
         raise MalformedMessage("cannot decode the numbers of the records")
     rows = [
@@ -134,16 +153,22 @@ async def _describe_records(arguments: argparse.Namespace) -> None:
                 print_warning(f"there are more than {count} records: --limit 0 shows all")
                 return
             last = page.records[-1][0]
+            # Continue behind the last key. `high` is exclusive, and a zero byte gives the next key.
             rest = {"high": last} if request.reverse else {"low": last + b"\0"}
             request = replace(request, **rest)
 
 
 def _first_request(field: FieldLayout, arguments: argparse.Namespace) -> PageRequest:
+    """Return the request for the range that `--from`, `--to` and `--reverse` select."""
     if field.key is None:
         if arguments.first or arguments.last:
             raise ConfigError(f"{arguments.table} is not a table, so it has no keys")
-        return PageRequest(arguments.table, high=b"\0")  # without those of an unfinished Table
+        # Select only the record of the plain field. While a dict becomes a table, the records of
+        # that table already follow it with the same prefix.
+        return PageRequest(arguments.table, high=b"\0")
     low, last = (parse_key(field.key, texts or []) for texts in (arguments.first, arguments.last))
+    # --to is inclusive, also for all tuples that begin with its items. The range has no upper bound
+    # without --to, or if its bytes are all 0xff, because no key follows those.
     high = after_prefix(last) if last.strip(b"\xff") else None
     return PageRequest(arguments.table, low, high, arguments.reverse)
 
