@@ -2,6 +2,14 @@
 
 raftify stores entries and snapshots as bytes. `Decoders` convert them with the classes of the
 user's program, which `--decoder` and `--machine` name, or which the program passes to `main`.
+`import_callable` imports these classes, and the class of `serve`.
+
+`view_entry` describes one entry. It knows membership changes and raftify's internal commands. For a
+proposal, it uses the program's decoder if there is one. Otherwise it tries the formats of the
+coordination service and of a `State` class, and finally shows the bytes.
+
+An entry that cannot be decoded does not end the command, because an operator often reads a log to
+find exactly this entry. Its description has the error instead.
 """
 
 from __future__ import annotations
@@ -68,14 +76,16 @@ _CHANGE_ACTIONS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Decoders:
-    """The decoders for entries and for the state machine. None: show the bytes.
+    """The program's decoders for entries and for the state machine.
 
-    The methods return None without a decoder. If the decoder raises, the result contains the error.
+    A decoder that is None is missing: its methods return None, and the caller shows the bytes or
+    nothing. If a decoder raises, the result contains the error.
     """
 
     decoder: EntryDecoder | None = None
     machine: MachineDecoder | None = None
-    #: Takes a proposal and a maximum length. Returns a text for an entry of a `State` class.
+    #: Takes a proposal and a maximum length. Returns the text for an entry of a `State` class, and
+    #: None for other data; see `EntryTexts.describe`.
     transactions: Callable[[bytes, int | None], str | None] = lambda _data, _max_length: None
 
     def __post_init__(self) -> None:
@@ -133,6 +143,7 @@ def import_callable(name: str) -> Callable[[bytes], object]:
 
 
 def _search_current_directory() -> None:
+    """Append the current directory to `sys.path`, unless any user could put code there."""
     if sys.platform != "win32" and Path.cwd().stat().st_mode & stat.S_IWOTH:
         raise PermissionError(
             "it is not installed, and all users can put code into the current directory. Use "
@@ -142,7 +153,8 @@ def _search_current_directory() -> None:
 
 
 def _restore(machine: MachineDecoder, file: BinaryIO) -> object:
-    _, file = split_snapshot(file)
+    """Return the object that `machine` builds from a snapshot file."""
+    _, file = split_snapshot(file)  # skip the client sessions at the beginning of the file
     if _takes_bytes(machine):
         return cast("Callable[[bytes], object]", machine)(file.read())
     state_machine = _create_empty(machine)
@@ -164,7 +176,7 @@ def _decode_state(machine: MachineDecoder, data: bytes) -> object:
 
 
 def _takes_bytes(machine: MachineDecoder) -> bool:
-    """Return False for a state machine class and for a function without parameters."""
+    """Return True if `machine` takes the bytes of a state, and False if it creates a machine."""
     if isinstance(machine, type):
         return not issubclass(machine, AbstractStateMachine)
     try:
@@ -177,6 +189,7 @@ def _takes_bytes(machine: MachineDecoder) -> bool:
 
 
 def _create_empty(machine: MachineDecoder) -> AbstractStateMachine:
+    """Call `machine` without arguments, and return the empty state machine."""
     try:
         signature_of(machine).bind()
     except TypeError as error:
@@ -231,6 +244,7 @@ def view_entry(
 
 
 def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -> EntryView:
+    """Describe the data of a normal entry, with the first decoder that applies."""
     if not data:
         return EntryView("no-op", "(first entry of a new leader)", {})
     if (inner := without_header(data)) is None:
@@ -289,7 +303,7 @@ def _view_conf_change(entry: Entry) -> EntryView:
     try:
         peers = {peer.node_id: peer for peer in decode_peers(change.context)}
     except MalformedMessage:
-        peers = {}  # another program wrote the context; the rest of the change is still readable
+        peers = {}  # the context is not raftify's list of peers; the change is still readable
     return EntryView(kind, _conf_change_text(change, peers), _conf_change_json(change, peers))
 
 

@@ -1,4 +1,18 @@
-"""The command line program `raftify-cli`."""
+"""The command line program `raftify-cli`.
+
+`main` parses the arguments, runs the function of the selected command, and converts its exception
+to a message and an exit code. Scripts and supervisors decide by this code, so a command selects it
+with the type of its exception:
+
+- 2 for ConfigError, StorageError and OSError: the arguments or the local data need an operator.
+- 1 for each other RaftifyError: for example, a node did not answer, or a check has failed.
+- 130 for KeyboardInterrupt.
+- 0 for BrokenPipeError, because a reader such as `head` may stop early. A command catches this
+  error itself if 0 would be a wrong answer.
+
+Each start imports the modules of all commands to build the parser. So these modules import slow
+dependencies only in the function that needs them.
+"""
 
 from __future__ import annotations
 
@@ -42,6 +56,7 @@ EXIT_FAILED = 1
 EXIT_USAGE = 2
 EXIT_INTERRUPTED = 130
 
+#: Follows the message of an OutcomeUnknown, if the command changes the cluster.
 _OUTCOME_UNKNOWN = (
     " (the request may still take effect; check the state of the cluster, or run the command "
     "again, which is safe)"
@@ -129,6 +144,7 @@ def make_parser(prog: str = PROGRAM) -> argparse.ArgumentParser:
 
 
 def _fail(prog: str, error: Exception, code: int, hint: str = "") -> int:
+    """Print `error` to standard error, or log it if the logs are JSON. Return `code`."""
     with suppress(OSError):  # print the output before the error message
         sys.stdout.flush()
     text = f"{printable(str(error)) or type(error).__name__}{hint}"
@@ -141,5 +157,6 @@ def _fail(prog: str, error: Exception, code: int, hint: str = "") -> int:
 
 if __name__ == "__main__":
     if not sys.flags.safe_path:
-        del sys.path[0]  # `python -m` has added the current directory
+        # `python -m` has added the current directory, in which any file could replace a library.
+        del sys.path[0]
     sys.exit(main())

@@ -1,4 +1,12 @@
-"""Helpers for the commands of `raftify-cli`: command registration, shared arguments, the client."""
+"""Helpers for the commands of `raftify-cli`: command registration, shared arguments, the client.
+
+A command registers itself with `add_command`. If it calls nodes, it adds ADDR and the options of
+the connection with `add_address`, and connects with `open_client` or `open_poller`. `profile.py`
+supplies the defaults of these arguments.
+
+The module also has the converters of arguments, and translates between machine names and node ids:
+`find_ids` for arguments, and `with_names` for messages.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +31,8 @@ if TYPE_CHECKING:
     from raftify.monitoring.poller import ClusterPoller
 
 DEFAULT_PORT: Final = 7171
-#: A number alone is no host: it is a port or a node id.
+#: A host name or an IP address without a port. A number alone is no host: it is a port or a node
+#: id.
 _HOST: Final = re.compile(r"(?!\d+$)[\w.-]+|\[[\w:.]+\]", re.ASCII)
 
 EPILOG: Final = """\
@@ -33,6 +42,7 @@ exit codes:
   2  invalid usage or arguments, or there is no usable log at PATH
 """
 
+#: The object of argparse to which commands are added.
 Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 #: A function that runs a command, with its arguments and the decoders of the embedding program.
 #: It can return an exit code.
@@ -169,10 +179,12 @@ def with_port(address: str) -> str:
 
 
 def _as_list(address: str) -> list[str]:
+    """Convert the address of a single node to the list that all commands expect."""
     return [with_port(address)]
 
 
 def _path_or_addresses(text: str) -> list[str]:
+    """Keep the path of an existing file or directory, and convert other text to addresses."""
     return [text] if os.access(text, os.F_OK) else address_list(text)
 
 
@@ -212,6 +224,7 @@ def client_config(arguments: argparse.Namespace) -> Config:
 
 
 def _tls_config(arguments: argparse.Namespace) -> TlsConfig | None:
+    """Return the TLS settings of the options, or None if no option for TLS is given."""
     given = (arguments.ca_cert, arguments.cert, arguments.key, arguments.server_name)
     if not (arguments.certs or any(given)):
         return None
@@ -227,6 +240,7 @@ def _tls_config(arguments: argparse.Namespace) -> TlsConfig | None:
 
 
 def add_path(parser: argparse._ActionsContainer, *, nargs: str | None = None) -> None:
+    """Add the argument PATH, a log directory."""
     parser.add_argument(
         "path",
         type=Path,
@@ -237,7 +251,8 @@ def add_path(parser: argparse._ActionsContainer, *, nargs: str | None = None) ->
 
 
 def log_index(text: str) -> int:
-    """Convert a log index, for argparse."""
+    """Convert a log index or another whole number that is not negative, for argparse."""
+    # 21 digits suffice to exceed the limit. `int` raises ValueError for thousands of digits.
     if not (text.isascii() and text.isdecimal()) or int(text[:21]) >= 1 << 64:
         raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from 0 to 2**64 - 1")
     return int(text)
@@ -253,14 +268,18 @@ def node_id(text: str) -> int:
 
 def id_or_name(text: str) -> int | str:
     """Convert a node id or the name of a machine, for argparse; see `ids_of`."""
+    # An empty text and a negative number are no names, so `node_id` reports them as errors.
     return node_id(text) if not text or text.lstrip("-").isdecimal() else text
 
 
 def find_ids(member: int | str, membership: Membership) -> list[int]:
-    """Return the members with this id, name or address. A machine has two while it replaces a disk.
+    """Return the ids of the members with this id, machine name or address.
+
+    A name gives two ids while its machine replaces a lost disk.
 
     Raises:
-        ConfChangeRejected: `member` has several meanings, for example because a name is a number.
+        ConfChangeRejected: `member` fits different machines. For example, "2" is the id of one
+            member and the name of another.
     """
     text = str(member)
     peers = membership.peers
@@ -274,7 +293,11 @@ def find_ids(member: int | str, membership: Membership) -> list[int]:
 
 
 def ids_of(member: int | str, membership: Membership) -> list[int]:
-    """Do the same as `find_ids`, but keep an unknown id, and reject an unknown name."""
+    """Return the result of `find_ids`, or the id itself if no member has it.
+
+    Raises:
+        ConfChangeRejected: `member` is a name that no member has, or fits different machines.
+    """
     if ids := find_ids(member, membership):
         return ids
     if isinstance(member, int):
@@ -287,6 +310,7 @@ def with_names(text: str, membership: Membership) -> str:
     """Replace "node 8" by "alpha (node 8)", if the machine of this member has a name."""
     names = {str(i): short_line(peer.name) for i, peer in membership.peers.items() if peer.name}
     return re.sub(
+        # After an opening parenthesis, the id already follows a name.
         r"(?<!\()\b[Nn]ode (\d+)\b",
         lambda found: f"{names[found[1]]} (node {found[1]})" if found[1] in names else found[0],
         text,

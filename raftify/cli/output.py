@@ -1,4 +1,12 @@
-"""Output of `raftify-cli`: tables for people, JSON lines for scripts, and progress reports."""
+"""Output of `raftify-cli`: tables for people, JSON lines for scripts, and progress reports.
+
+Results go to standard output. Warnings and progress go to standard error, so that a script can
+parse the results.
+
+Much of the text comes from logs and from the network, and an escape sequence in it could control
+the operator's terminal. So the functions of this module replace or escape control characters. A
+command that calls `print` for such text must call `printable` itself.
+"""
 
 from __future__ import annotations
 
@@ -18,17 +26,22 @@ from rich.text import Text
 
 from raftify.errors.text import printable
 
-#: A description of a node, log or membership.
+#: A description of a node, a log or a membership, with values that JSON can contain.
 Json = Mapping[str, Any]
-#: Seconds until the first report; between two reports on a terminal; between two lines in a file.
+#: Seconds until the first progress report. A faster command prints none.
 _DELAY: Final = 1.0
+#: Seconds between two progress reports on a terminal, where each one replaces the previous one.
 _TERMINAL_INTERVAL: Final = 0.2
+#: Seconds between two progress reports in a file or a pipe, where each one is a new line.
 _LINE_INTERVAL: Final = 5.0
 _ERASE_LINE: Final = "\r\x1b[K"
 
 
 class PipedConsole(Console):
-    """A console that raises BrokenPipeError. rich would end the program with exit code 1."""
+    """A console that replaces control characters, and raises BrokenPipeError for a closed pipe.
+
+    rich would end the program with exit code 1 instead, which would report a failed command.
+    """
 
     def on_broken_pipe(self) -> None:
         raise BrokenPipeError
@@ -49,7 +62,7 @@ def make_console() -> Console:
 
 
 def discard_output() -> None:
-    """Discard standard output after a BrokenPipeError, or Python prints an error at exit."""
+    """Discard all further output after a BrokenPipeError. The flush at exit would fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
@@ -60,7 +73,10 @@ def print_warning(text: str) -> None:
 
 
 def print_json(value: object) -> None:
-    """Print `value` as one line of JSON, in ASCII unless it can be shown as printable UTF-8."""
+    """Print `value` as one line of JSON.
+
+    Characters outside ASCII are escaped if the output is not UTF-8, or if one is not printable.
+    """
     is_utf8 = sys.stdout.encoding.lower().replace("-", "") == "utf8"
     line = json.dumps(value, ensure_ascii=not is_utf8)
     sys.stdout.write((line if line.isprintable() else json.dumps(value)) + "\n")
@@ -133,6 +149,7 @@ def membership_table(membership: Json, leader_id: object = None) -> Table:
     peers = {int(node_id): peer for node_id, peer in membership["peers"].items()}
     optional = [key for key in ("name", "peer_address") if any(p.get(key) for p in peers.values())]
     optional += ["store_id"] if any("store_id" in peer for peer in peers.values()) else []
+    # The name is the first column. The sort is stable, so the other columns keep their order.
     keys = sorted(["id", "role", "address", *optional], key=lambda key: key != "name")
     rows = []
     for node_id in sorted(roles.keys() | peers.keys()):
@@ -179,7 +196,11 @@ def _membership_title(membership: Json) -> str:
 
 
 class ProgressReport:
-    """A context manager. It uses a thread, so it also reports while the command is blocked."""
+    """A context manager that prints the current step of a slow command to standard error.
+
+    It prints from a thread, so the reports continue while the command is blocked, for example in a
+    sync.
+    """
 
     def __init__(self) -> None:
         self._text = "starting"
@@ -195,7 +216,10 @@ class ProgressReport:
         self._thread.join()
 
     def step(self, name: str) -> Callable[[int, int], None]:
-        """Begin a step. The result takes its finished bytes, and its total bytes or 0."""
+        """Begin the step `name`, and return a function that reports its progress.
+
+        That function takes the finished bytes, and the total bytes or 0 if they are unknown.
+        """
 
         def update(done: int, total: int) -> None:
             share = f" of {format_bytes(total)}, {100 * done // total} %" if total else ""

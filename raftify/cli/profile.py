@@ -1,4 +1,24 @@
-"""Defaults for ADDR and the connection, from the environment and the profile file."""
+"""Defaults for ADDR and the connection, from the environment and the profile file.
+
+An operator should not have to type the address and the credentials for each command. But ADDR is
+the first positional argument, and argparse cannot tell whether it is missing: with `nargs="?"`, it
+would read the 3 in `member remove 3 4` as the address. So `ProfileParser` examines the arguments
+first, and inserts the default address if they have none. After the parsing, it fills the options of
+the connection from the profile.
+
+Example: the default address is a:7171. `member remove 3 4` becomes `member remove a:7171 3 4`,
+because a number is no address. `member remove b:7171 3` has an address and stays as it is. `member
+remove b c` is an error, because b can be a host or a machine that is to be removed.
+
+Invariants:
+
+- An option takes precedence over a variable, and a variable over the profile.
+- The credentials in the profile are used together or not at all. If an option or a variable names a
+  secret or a certificate file, or with `--insecure`, all files in the profile are ignored.
+- The parser exits with an error where a wrong guess could select the wrong members. It also refuses
+  a default address if `RAFTIFY_ADDRESS` and the file of `RAFTIFY_PROFILE` name different ones.
+- `--secret` is refused without printing its value, because other users can see the arguments.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +35,26 @@ from raftify.errors.text import printable
 from raftify.raft.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
 from raftify.raft.config.protection import SECRET_VARIABLES
 
+#: The settings of a profile that are paths of credentials. Each setting, except `address`, has the
+#: name of its option in the parsed arguments.
 _PATHS: Final = ("secret_file", "certs", "ca_cert", "cert", "key")
 _KEYS: Final = ("address", "cluster_id", "server_name", *_PATHS)
 _CERTS_VARIABLE: Final = "RAFTIFY_TLS__DIRECTORY"
+#: Relative to `XDG_CONFIG_HOME`, by default `~/.config`.
 _DEFAULT_PROFILE: Final = "raftify/profile.toml"
-#: An argument with a port, with a comma or with an IP address is no name of a member.
+#: Matches an argument that is certainly an address, and no name: it has a port or a comma, or it is
+#: an IP address.
 _ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?|[\w.-]+,[^=/]+|(\d+(\.\d+){3}|\[[\w:.]+\])(,.*)?")
 
 
 def _read_profile() -> dict[str, Any]:
+    """Return the settings of the profile. Its relative paths start at the directory of the file.
+
+    The default file may be missing. A file that `RAFTIFY_PROFILE` names must exist.
+
+    Raises:
+        ConfigError: the file cannot be read, or has an unknown or invalid setting.
+    """
     chosen = os.environ.get(PROFILE_VARIABLE)
     path = _expand(
         chosen or f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/{_DEFAULT_PROFILE}"
@@ -44,15 +75,18 @@ def _expand(path: str) -> Path:
 
 
 class ProfileParser(argparse.ArgumentParser):
-    """Inserts the default address if a command of `add_address` has no ADDR.
+    """The parser of the program and of each command. It applies the defaults of this module.
 
-    With `nargs="?"`, argparse would read the 3 in `member remove 3 4` as the address.
+    A command describes itself with `set_defaults`. `add_address` sets `single_address`, and only a
+    command with this value gets defaults. `needs_all_members` marks a command whose list of members
+    has another meaning if one is missing.
     """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(allow_abbrev=False, **options)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Insert the default address, parse `args`, and add the other defaults to the result."""
         args = sys.argv[1:] if args is None else args
         # The error of argparse for an unknown option would print its value.
         if any(each.partition("=")[0] == "--secret" for each in args):
@@ -69,18 +103,23 @@ class ProfileParser(argparse.ArgumentParser):
             self._check_list_of_members(args[at:])
         if not self._starts_with_address(args[at:]):
             default = self._default_address(profile, args[at:])
-            at = at if at < len(args) else 0  # at the end, a list such as --new would take it
+            # Without a positional argument, insert the address first. At the end, an option with a
+            # list, such as --new, would take it.
+            at = at if at < len(args) else 0
             args = [*args[:at], default.split(",")[0] if single else default, *args[at:]]
         parsed, rest = super().parse_known_args(args, namespace)
-        # The options win over the variables, and these over the profile.
+        # The options take precedence over the variables, and the variables over the profile.
         has_secret = any(map(os.environ.get, SECRET_VARIABLES))
+        # True if an option selects the kind of protection.
         is_chosen = parsed.insecure or parsed.secret_file is not None or parsed.certs is not None
         if not is_chosen and (directory := os.environ.get(_CERTS_VARIABLE)):
             if has_secret:
                 self.error(f"the environment has a secret and {_CERTS_VARIABLE}: unset one of them")
             parsed.certs = Path(directory)
+        # A file from the profile must not be mixed with credentials from another source.
         has_files = any(getattr(parsed, key) for key in _PATHS)
         ignored = {"address", *(_PATHS if is_chosen or has_secret or has_files else ())}
+        # `server_name` would select TLS with certificates, which conflicts with these choices.
         if parsed.insecure or parsed.secret_file or (has_secret and not has_files):
             ignored.add("server_name")
         for key in profile.keys() - ignored:
@@ -88,7 +127,11 @@ class ProfileParser(argparse.ArgumentParser):
         return parsed, rest
 
     def _check_list_of_members(self, args: list[str]) -> None:
-        """Exit if ADDR may be the first member of a list that is dangerous without it."""
+        """Exit if the first of `args` can be ADDR or the first member of a list.
+
+        With a default address, the user may mean three voters in `member change a:1 b:1 c:1`. If
+        a:1 were taken as ADDR, the command would remove that machine.
+        """
         if not self.get_default("needs_all_members") or not args or "," in args[0]:
             return
         following = args[1:][self._first_positional(args[1:]) :]
@@ -99,7 +142,14 @@ class ProfileParser(argparse.ArgumentParser):
             )
 
     def _starts_with_address(self, args: list[str]) -> bool:
-        """Return True if the first of `args` is ADDR. Exit if it can also be a name in a list."""
+        """Return True if the first of `args` is ADDR. Exit if it can also be a name in a list.
+
+        `args` starts at the first positional argument. That argument is ADDR if it looks like an
+        address, or if the command has no other positional argument. A word such as "b" is ADDR if
+        another positional argument follows. A number, `ID=HOST:PORT` and a path for the next
+        parameter are not ADDR.
+        """
+        # The positional arguments of the command after ADDR.
         others = self._get_positional_actions()[1:]
         if not args or not others or _ADDRESSES.fullmatch(args[0]):
             return bool(args)
@@ -107,7 +157,8 @@ class ProfileParser(argparse.ArgumentParser):
         is_path = "/" in args[0] and ":" not in args[0] and others[0].type is Path
         if not is_followed or is_path or args[0].isdecimal() or "=" in args[0]:
             return False
-        # With a wrong guess, `member remove a b` or `member change a b` would remove the machine a.
+        # A list of names follows ADDR, so the word can belong to either. After a wrong guess,
+        # `member remove a b` or `member change a b` would remove the machine a.
         if others[0].nargs in ("+", "*") and not str(others[0].metavar).endswith("=HOST:PORT"):
             self.error(
                 f"{args[0]!r} can be an address or a name: pass ADDR as host:port, also if the "
@@ -116,7 +167,10 @@ class ProfileParser(argparse.ArgumentParser):
         return True
 
     def _default_address(self, profile: dict[str, Any], args: list[str]) -> str:
-        """Return the default, or exit if the user may mean another cluster.
+        """Return the default address. Exit if there is none, or if there are two different ones.
+
+        The variable takes precedence over the default profile. But a user who has selected a
+        profile with `RAFTIFY_PROFILE` may mean its cluster, and may have forgotten the variable.
 
         `args` starts at the first positional argument.
         """
@@ -135,6 +189,7 @@ class ProfileParser(argparse.ArgumentParser):
         return default
 
     def _first_positional(self, args: list[str]) -> int:
+        """Return the index of the first positional argument, or `len(args)` if there is none."""
         at = 0
         options = self._option_string_actions
         while at < len(args) and args[at].startswith("-") and args[at] != "-":
