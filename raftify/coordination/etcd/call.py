@@ -132,7 +132,8 @@ class EtcdCall:
         Its size is unknown, so there are up to three attempts with growing limits. A call holds no
         data while it waits for the next one, and each reads a state that is not older.
         """
-        member, config = self.member, self.member.config
+        member = self.member
+        config = self.member.config
 
         async def attempt(node: MemberCaller, size: ResultSize) -> Steps[bytes]:
             return self._encoded(await node.read(select, size), write)

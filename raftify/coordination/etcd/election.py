@@ -148,14 +148,17 @@ async def leader(call: EtcdCall, request: pb.LeaderRequest) -> pb.LeaderResponse
 async def observe(call: EtcdCall, request: pb.LeaderRequest) -> None:
     """Send each leader and value. After a compaction, continue with the current one."""
     _check_size(request.name)
-    member, oldest = call.member, _oldest(request.name)
+    member = call.member
+    oldest = _oldest(request.name)
     current: tuple[StoredKey, ...] = ()
 
     async def report(node: MemberCaller, revision: int) -> int:
         nonlocal current
         await call.context.wait_for_room()
         result = await node.read(KeyValueStore.range, oldest._replace(revision=revision))
-        is_new, current, revision = result.kvs != current, result.kvs, revision or result.revision
+        is_new = result.kvs != current
+        current = result.kvs
+        revision = revision or result.revision
         if current and is_new:
             await call.send(
                 pb.LeaderResponse(header=call.header(revision), kv=key_value(current[0]))

@@ -37,7 +37,8 @@ class _HttpCall:
     """Implements `CallContext`. The body has the only request."""
 
     def __init__(self, request: web.BaseRequest, conversion: asyncio.Lock) -> None:
-        self.request, self._conversion = request, conversion
+        self.request = request
+        self._conversion = conversion
         self.stream = web.StreamResponse(headers={"Content-Type": "application/json"})
         self._was_read = False
         self._peer = request.get_extra_info("peername") or ("", 0)
@@ -74,7 +75,8 @@ class _HttpCall:
         return from_json(_METHODS[self.request.path].request, body, MAX_FIELDS)
 
     async def _read_body(self) -> bytes:
-        body, chunks = bytearray(), 0
+        body = bytearray()
+        chunks = 0
         while not self.request.content.at_eof():
             data, is_end_of_chunk = await self.request.content.readchunk()
             body += data
@@ -107,10 +109,12 @@ class _HttpCall:
         if len(message) <= _MAX_INLINE_BYTES:
             yield to_json(kind, message)
             return
-        parts, is_complete = json_parts(kind, memoryview(message)), False
+        parts = json_parts(kind, memoryview(message))
+        is_complete = False
         while not is_complete:
             await self._conversion.acquire()
-            start, step = time.perf_counter(), list[bytes]()
+            start = time.perf_counter()
+            step = list[bytes]()
             try:
                 for part in parts:
                     step.append(part)
@@ -143,7 +147,8 @@ async def _respond_or_reject(member: EtcdMember, call: _HttpCall) -> web.StreamR
         code, message = status_of(error).value[0], str(error)
     except StatusError as error:
         code, message = error.code.value[0], str(error)
-    status, fields = _HTTP_STATUS.get(code, 500), {"code": code, "message": message}
+    status = _HTTP_STATUS.get(code, 500)
+    fields = {"code": code, "message": message}
     if not call.stream.prepared:
         return web.json_response({"error": message, **fields}, status=status)
     line = json.dumps({"error": {"grpc_code": code, "http_code": status, **fields}})

@@ -161,7 +161,8 @@ async def keep_alive(call: EtcdCall, _: object) -> None:
     a stream gets only one request in each iteration of the event loop.
     """
     call.writer()  # a read-only client must not delay writes
-    requests, waiting = asyncio.Queue[int](_MAX_WAITING), Counter[int]()
+    requests = asyncio.Queue[int](_MAX_WAITING)
+    waiting = Counter[int]()
     received = asyncio.Event()
 
     async def start(lease_id: int) -> asyncio.Task[pb.LeaseKeepAliveResponse]:

@@ -38,7 +38,8 @@ def _size(store: KeyValueStore) -> int:
 
 
 async def _status(call: EtcdCall, _: object) -> pb.StatusResponse:
-    size, header = await call.member.local.read(_size), await call.local_header()
+    size = await call.member.local.read(_size)
+    header = await call.local_header()
     metrics = call.member.node.raft.metrics()
     return pb.StatusResponse(
         header=header,

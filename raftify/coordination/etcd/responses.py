@@ -120,10 +120,13 @@ def _field(out: BytesIO, number: int) -> Iterator[None]:
     out.write(bytes([number << 3 | 2]) + bytes(_LENGTH_BYTES))
     start = out.tell()
     yield
-    size, width, moved = out.tell() - start, _LENGTH_BYTES, b""
+    size = out.tell() - start
+    width = _LENGTH_BYTES
+    moved = b""
     if size <= _STEP_BYTES:
         out.seek(start)
-        width, moved = max((size.bit_length() + 6) // 7, 1), out.read()
+        width = max((size.bit_length() + 6) // 7, 1)
+        moved = out.read()
         out.truncate(start - _LENGTH_BYTES)
     out.seek(start - _LENGTH_BYTES)
     out.write(bytes(size >> 7 * i & 0x7F | 0x80 * (i < width - 1) for i in range(width)) + moved)

@@ -77,7 +77,8 @@ async def _publish(node: MemberCaller, gateway: Address | None) -> None:
     while True:
         with suppress(RaftifyError):
             await node.raft.ready()
-            node_id, address = node.raft.get_id(), str(gateway or "")
+            node_id = node.raft.get_id()
+            address = str(gateway or "")
             if gateway and gateway.ip and gateway.ip.is_unspecified:
                 address = f"{Address(node.raft.get_peers()[node_id].address).host}:{gateway.port}"
             if await node.read(lambda store, i: store.gateways.get(i, ""), node_id) != address:
@@ -100,7 +101,8 @@ async def _serve(
 
 
 async def _run(call: EtcdCall, method: EtcdMethod, data: bytes) -> bytes | None:
-    request, needs_leader = call.decode(data), call.has_metadata(("hasleader", "true"))
+    request = call.decode(data)
+    needs_leader = call.has_metadata(("hasleader", "true"))
     if not method.writes_stream:
         if needs_leader and not call.member.node.raft.get_leader_id():
             raise NoLeader("this node has no leader")

@@ -111,7 +111,8 @@ class _Stream:
             if not request.watch_id:
                 while self._next_id in self._watches:
                     self._next_id += 1
-                request.watch_id, self._next_id = self._next_id, self._next_id + 1
+                request.watch_id = self._next_id
+                self._next_id = self._next_id + 1
             request.start_revision = request.start_revision or revision + 1
             task = self._tasks.create_task(self._run(request))
             self._weight += weight
@@ -150,8 +151,10 @@ class _Stream:
                 await self._send(watch_id, revision, canceled=True)
 
     async def _run(self, request: pb.WatchCreateRequest) -> None:
-        own, hub = self._watches[request.watch_id], self._member.hub
-        reason, compacted = "", 0
+        own = self._watches[request.watch_id]
+        hub = self._member.hub
+        reason = ""
+        compacted = 0
         try:
             with hub.watch(request.key, request.range_end, request.start_revision) as source:
                 own.source = source
@@ -172,7 +175,9 @@ class _Stream:
     async def _send_page(self, request: pb.WatchCreateRequest, source: LocalWatch) -> str:
         """Return the reason if the watch cannot continue."""
         limit = self._member.config.max_grpc_message_bytes - 1024
-        revision, part, size = source.pages[0].events[-1].current.mod_revision, list[pb.Event](), 0
+        revision = source.pages[0].events[-1].current.mod_revision
+        part = list[pb.Event]()
+        size = 0
         for event in _selected(request, source.drain()):
             event_size = event.ByteSize() + 5  # with its tag and length
             if request.fragment and part and size + event_size > _FRAGMENT_BYTES:
@@ -190,7 +195,8 @@ class _Stream:
 
     async def _answer_progress(self) -> None:
         while self._progress_requests:
-            wanted, delay = (await self._call.local_header()).revision, _FIRST_DELAY
+            wanted = (await self._call.local_header()).revision
+            delay = _FIRST_DELAY
             while True:
                 async with self._sending:
                     revision = self._member.hub.revision if self._watches else wanted
@@ -205,7 +211,8 @@ class _Stream:
 
     async def _find_future_watches(self) -> None:
         """Ask the leader whether watches start in the future, or this member is only behind."""
-        start, watches = self._member.hub.revision + 1, self._watches.values()
+        start = self._member.hub.revision + 1
+        watches = self._watches.values()
         if ahead := [w for w in watches if w.request.start_revision > start and not w.is_future]:
             with suppress(RaftifyError):
                 revision = await self._member.node.read(KeyValueStore.current_revision)
@@ -217,7 +224,8 @@ class _Stream:
             await asyncio.sleep(_NOTIFY_INTERVAL)
             for watch_id in [i for i, w in self._watches.items() if w.request.progress_notify]:
                 async with self._sending:
-                    found, revision = self._watches.get(watch_id), self._member.hub.revision
+                    found = self._watches.get(watch_id)
+                    revision = self._member.hub.revision
                     if (
                         found
                         and found.is_at(revision)
