@@ -1,4 +1,30 @@
-"""One call of an etcd client with its limits and errors, and the batches of concurrent writes."""
+"""One call of an etcd client with its limits and errors, and the batches of concurrent writes.
+
+Each handler gets an `EtcdCall`. It decodes requests, checks that the caller may write, and builds
+the headers of responses. `etcd_error` converts our errors to the statuses and texts of etcd,
+because clients decide by them whether to retry.
+
+Two mechanisms keep a member fast while it serves many calls on one event loop.
+
+The size of a read is unknown before it runs, and a large read must not delay the small ones. So
+`EtcdCall.read` makes up to three attempts, and each stops when the result exceeds its limit:
+
+1. 64 KiB and 1,000 examined keys or events. It runs at once, without a pause.
+2. `Config.max_grpc_message_bytes`. Two such reads run at a time, with pauses.
+3. `Config.max_response_bytes`. The node holds one such response at a time, built with pauses.
+
+For example, a range of 1 MiB fails the first attempt, and succeeds in the second. Only the first
+attempt asks the leader. The later attempts read the same member, whose state is then at least as
+new, so the read is still linearizable. See decision 45.
+
+Each write arrives as a separate call, and would get a separate round of Raft. So `WriteBatcher`
+holds new writes while others are running, and then starts them together.
+
+Invariants:
+
+- A response of `read` shows one state of the store, and its header has the revision of this state.
+- A read holds no data while it waits for its next attempt.
+"""
 
 from __future__ import annotations
 
@@ -22,14 +48,16 @@ from raftify.coordination.store.steps import Steps, finish
 from raftify.coordination.store.watches import WatchHub
 from raftify.raft.transport.services import GrpcCall, StatusCode, StatusError, decode_protobuf
 
-#: The etcd version that the server reports. Clients use it to select features. Kubernetes sends
-#: progress requests only to newer versions, because older ones could respond ahead of events.
+#: The etcd version that the server reports. Clients use it to select features. Kubernetes sends no
+#: progress requests to older versions, because their response could arrive before earlier events.
 VERSION: Final = "3.5.24"
+#: The maximum number of fields in a request, at all levels. Parsing them blocks the event loop.
 MAX_FIELDS: Final = 8_192
-#: The metadata of calls through the gateway.
+#: The metadata that marks a call through the JSON gateway.
 GATEWAY: Final = ("raftify-gateway", "true")
 
-#: The first matching row applies. Without a text, the error has that of etcd.
+#: The class of an error, with etcd's status and text for it. The first matching row applies. An
+#: empty text means that the error's own message is used.
 _STATUSES: Final = (
     (operations.OutOfRange, StatusCode.OUT_OF_RANGE, ""),
     (operations.LeaseNotFound, StatusCode.NOT_FOUND, ""),
@@ -44,21 +72,25 @@ _STATUSES: Final = (
     (errors.OutcomeUnknown, StatusCode.UNAVAILABLE, "request timed out"),
     (errors.LocalApplyPending, StatusCode.UNAVAILABLE, "request timed out"),
 )
-#: A read within both limits runs without a pause. Visits are the keys and events that it examines.
+#: The limits of the first attempt of a read. Visits are the keys and events that it examines.
 _SMALL_RESULT_BYTES: Final = 64 << 10
 _SMALL_VISITS: Final = 1_000
-#: Seconds of work after which a larger read pauses.
+#: Seconds of work after which a larger read, or its conversion to JSON, pauses.
 STEP_SECONDS: Final = 0.002
+#: The number of reads that can be in their second attempt at a time.
 _MAX_LARGE_READS: Final = 2
 #: Seconds between two checks whether a batch is complete, and the maximum number of checks.
 _INTERVAL: Final = 0.002
 _MAX_CHECKS: Final = 20
-#: Seconds for which `throttle` holds writes.
+#: Seconds for which `WriteBatcher.throttle` holds new writes.
 _THROTTLE_TIME: Final = 1.0
 
 
 def etcd_error(error: BaseException) -> BaseException:
-    """Return the status that etcd has for `error`, or else the error. A group has its first one."""
+    """Return etcd's status for `error`, or `error` itself if etcd has none.
+
+    For an exception group, the first exception in it decides.
+    """
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     for kind, code, text in _STATUSES:
@@ -68,20 +100,24 @@ def etcd_error(error: BaseException) -> BaseException:
 
 
 class EtcdMember:
-    """The objects that all calls share. `local` reads without the leader."""
+    """The objects that all etcd calls on one member share."""
 
     def __init__(self, node: MemberCaller, hub: WatchHub) -> None:
+        #: Runs commands and linearizable reads.
         self.node = node
+        #: Reads the state of this member without asking the leader.
         self.local = node.stale()
         self.hub = hub
         self.batcher = WriteBatcher()
         self.router = node.raft.services()
         self.config = self.router.config
+        #: The sum of the weights of all watches of etcd streams; see `watch.py`.
         self.watch_count = 0
-        #: The streams with the metadata `hasleader`. An expired timeout ends its stream.
+        #: A timeout around each stream with the metadata `hasleader`. It has no deadline until
+        #: `server._monitor_leader` sets one to end the stream.
         self.needing_leader: set[asyncio.Timeout] = set()
         self.large_reads = asyncio.Semaphore(_MAX_LARGE_READS)
-        #: The gateway runs one step of one large conversion at a time.
+        #: The gateway holds it for each step of a large conversion to JSON, and the pause after it.
         self.conversion = asyncio.Lock()
         self._identity: dict[str, int] = {}
 
@@ -93,6 +129,7 @@ class EtcdMember:
         if not self._identity:
             metrics = self.node.raft.metrics()
             digest = sha256(metrics.membership.cluster_uid.encode()).digest()
+            # `| 1`, because the id of an etcd cluster is never 0.
             self._identity.update(
                 cluster_id=int.from_bytes(digest[:8]) | 1,
                 member_id=metrics.node_id,
@@ -104,18 +141,26 @@ class EtcdMember:
 
 @dataclass(slots=True)
 class EtcdCall:
+    """One call or stream, over gRPC or through the gateway.
+
+    `request_type` is the protobuf class of its requests.
+    """
+
     member: EtcdMember
     context: GrpcCall
     request_type: Any
 
     def writer(self) -> MemberCaller:
-        """Return the node for a command. Raises PermissionDenied for a read-only client."""
+        """Return the caller for a command. Raises PermissionDenied for a read-only client."""
         self.member.router.check_writer(self.context)
         return self.member.node
 
     @asynccontextmanager
     async def batched_writer(self) -> AsyncIterator[MemberCaller]:
-        """Like `writer`, but wait for a batch. A rejected client does not delay the batch."""
+        """Like `writer`, but first wait for the next batch of writes.
+
+        The role is checked before the wait, so a read-only client cannot delay a batch.
+        """
         node = self.writer()
         async with self.member.batcher:
             yield node
@@ -127,10 +172,15 @@ class EtcdCall:
         *,
         is_stale: bool = False,
     ) -> bytes:
-        """Return the response that `write` encodes for the result of `select`. See decision 45.
+        """Run a read in up to three attempts with growing limits, and return its encoded response.
 
-        Its size is unknown, so there are up to three attempts with growing limits. A call holds no
-        data while it waits for the next one, and each reads a state that is not older.
+        Args:
+            select: runs between two commands, and returns the steps that build the result.
+            write: returns the steps that encode this result; see `responses.py`.
+            is_stale: do not ask the leader. etcd calls such a read "serializable".
+
+        Raises:
+            ResultTooLarge: the response exceeds the limit of the last attempt.
         """
         member = self.member
         config = self.member.config
@@ -142,6 +192,8 @@ class EtcdCall:
             small = ResultSize(_SMALL_RESULT_BYTES, _SMALL_VISITS)
             return finish(await attempt(member.local if is_stale else member.node, small))
         with suppress(operations.ResultTooLarge):
+            # Each client has only one call in the queue of `large_reads`, so that a client with
+            # many reads cannot delay the other clients for long.
             async with self.context.turn:
                 await self.context.yield_to_new_calls()
                 async with member.large_reads:
@@ -160,19 +212,25 @@ class EtcdCall:
     def _encoded(
         self, steps: Steps[R], write: Callable[[BytesIO, R, Header], Steps[None]]
     ) -> Steps[bytes]:
+        """Return steps that first build the result, and then encode it."""
         result = yield from steps
         with BytesIO() as out:
             yield from write(out, result, self.header)
-            return out.getvalue()  # it shares the buffer
+            return out.getvalue()  # BytesIO does not copy the buffer for this
 
     def has_metadata(self, pair: tuple[str, str]) -> bool:
         return pair in tuple(self.context.invocation_metadata() or ())
 
     def header(self, revision: int) -> pb.ResponseHeader:
-        """`revision` must come from the same read as the data: clients watch from it."""
+        """Return the header of a response.
+
+        `revision` must come from the same read as the data. Clients watch for the changes after
+        this revision, so with a newer revision they would miss a change.
+        """
         return pb.ResponseHeader(revision=revision, **self.member.identity())
 
     async def local_header(self) -> pb.ResponseHeader:
+        """Return a header with this member's current revision, for a response without data."""
         return self.header(await self.member.local.read(KeyValueStore.current_revision))
 
     def decode(self, data: bytes) -> Any:
@@ -181,7 +239,10 @@ class EtcdCall:
         return decode_protobuf(self.request_type, data, max_fields=MAX_FIELDS)
 
     def encode(self, response: Any) -> bytes:
-        """Return a message as bytes. The bytes of a handler are already within their limit."""
+        """Return a response as bytes, and check its size.
+
+        A handler that returns bytes has already applied its own limit, which can be higher.
+        """
         if isinstance(response, bytes):
             return response
         data: bytes = response.SerializeToString()
@@ -203,9 +264,11 @@ class EtcdCall:
 
 
 async def _with_pauses(steps: Steps[R]) -> R:
-    """Run the steps, and leave an equal time to the other tasks and threads.
+    """Run the steps on the event loop, and return their result.
 
-    One iteration of the event loop would not be sufficient, because a write needs dozens.
+    After each `STEP_SECONDS` of work, sleep for as long as this work has taken, but at most 20 ms.
+    So other tasks and threads get half of the time. Yielding for one iteration of the event loop
+    would not be sufficient, because a concurrent write needs dozens of iterations.
     """
     try:
         while True:
@@ -222,21 +285,32 @@ async def _with_pauses(steps: Steps[R]) -> R:
 
 
 class WriteBatcher:
-    """A context around a write. It normally delays the write only if another one is in progress.
+    """A context manager around each write, which lets concurrent writes start together.
 
-    `grpc.aio` accepts one call in several iterations of the event loop, and Raft starts a round
-    in the same time. Without a delay, each write would have its own messages and its own sync.
-    A batch starts when the earlier writes have ended and no more arrive.
+    `grpc.aio` needs several iterations of the event loop to accept one call, and Raft starts a
+    round in the same time. Without a delay, each write would have its own messages and its own
+    sync.
+
+    A write starts at once if no other write is running or waiting. Otherwise it joins the waiting
+    batch. The batch starts when the running writes have ended and no write has arrived since the
+    last check, but after about 40 ms at the latest.
     """
 
     def __init__(self) -> None:
+        #: The number of writes inside their block.
         self._running = 0
+        #: The number of all writes so far. `_check` notices new writes by its growth.
         self._arrivals = 0
+        #: Starts the waiting writes. None if no batch is waiting.
         self._batch: asyncio.Event | None = None
+        #: Is set at the end of the latest `throttle`.
         self._throttled: asyncio.Event | None = None
 
     def throttle(self) -> None:
-        """Hold new writes for a moment, in favor of late renewals. A write is held only once."""
+        """Hold new writes for `_THROTTLE_TIME`, so that late renewals of leases can catch up.
+
+        A write waits for only one such period, so continued calls cannot block it forever.
+        """
         if self._throttled is None or self._throttled.is_set():
             self._throttled = asyncio.Event()
             asyncio.get_running_loop().call_later(_THROTTLE_TIME, self._throttled.set)
@@ -256,6 +330,11 @@ class WriteBatcher:
         self._running -= 1
 
     def _check(self, batch: asyncio.Event, arrivals: int, checks: int) -> None:
+        """Start `batch`, or check again after `_INTERVAL`.
+
+        `arrivals` is the value of `_arrivals` at the last check, and `checks` is the number of
+        remaining checks.
+        """
         if checks and (self._running or self._arrivals > arrivals):
             loop = asyncio.get_running_loop()
             loop.call_later(_INTERVAL, self._check, batch, self._arrivals, checks - 1)

@@ -1,6 +1,22 @@
-"""The services Lock and Election, with the keys of the `concurrency` package of etcd's Go client.
+"""The gRPC services Lock and Election of etcd.
 
-Each candidate has the key NAME/LEASE. The oldest key holds the lock.
+They use the same keys as the package `concurrency` of etcd's Go client, and as `Cluster.lock`, so
+all three exclude each other. Each contender has the key NAME/LEASE, with the id of its lease in
+hex. The key with the lowest `create_revision` below NAME/ holds the lock. An election is a lock
+whose key has a value.
+
+A Lock or Campaign call responds only when its key is the oldest. Example: three keys were created
+at the revisions 7, 8 and 9. The call of key 9 watches key 8 and its own key. After each change, it
+reads again. It responds when no older key exists, and fails if its own key was deleted.
+
+A client can repeat a call with the same lease, for example after a lost connection. The second call
+writes the same key, which keeps its position.
+
+Invariants:
+
+- A call that fails or is cancelled deletes its key, so that the key does not block the later
+  contenders. If the deletion fails, the key stays until its lease ends.
+- This deletion never takes the lock from another call with the same lease.
 """
 
 from __future__ import annotations
@@ -30,9 +46,10 @@ from raftify.coordination.store.watches import WatchHub
 from raftify.errors import RaftifyError
 from raftify.raft.transport.services import StatusCode, StatusError
 
-#: Seconds of the lease for a request without one, as in etcd.
+#: The TTL in seconds of the lease that is granted for a request without a lease, as in etcd.
 _DEFAULT_TTL: Final = 60.0
-#: A call that waits keeps several copies of its name and its value.
+#: The limit for the name and the value together. A call can wait for any time, and keeps several
+#: copies of them in memory.
 _MAX_WAITING_BYTES: Final = 16 << 10
 
 
@@ -44,11 +61,15 @@ def _check_size(name: bytes, value: bytes = b"") -> None:
 
 
 def _oldest(name: bytes) -> Range:
+    """Return the request for the oldest key below `name/`. The byte after "/" is "0"."""
     return Range(name + b"/", name + b"0", limit=1, sort_by="create_revision")
 
 
 async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tuple[StoredKey, int]:
-    """Return the caller's key and a revision at which it is the oldest. A failure deletes it."""
+    """Write the key of a contender, and wait until it holds the lock.
+
+    Return this key, and a revision at which it is the oldest.
+    """
     node = call.writer()
     _check_size(name, value)
     lease = lease or (await node.call(KeyValueStore.grant, _DEFAULT_TTL)).id
@@ -57,17 +78,22 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tup
     steps = TxnOp(put=Put(key, value, lease)), *reads
     adding = asyncio.create_task(node.call(KeyValueStore.txn, Txn(success=steps)))
     try:
-        await asyncio.wait([adding])  # a cancellation must not lose the result
+        # The write is a separate task, because the cleanup needs its result after a cancellation.
+        await asyncio.wait([adding])
         own, holder = (result.kvs[0] for result in adding.result().results[1:])
         return own, own.mod_revision if own == holder else await _wait_for_turn(call, name, own)
     except BaseException:
-        with suppress(RaftifyError):  # the key then ends with its lease
+        # Delete the key. If that fails, the key ends with its lease.
+        with suppress(RaftifyError):
             own, holder = (result.kvs[0] for result in (await adding).results[1:])
-            if own != holder or own.version == 1:  # otherwise an earlier call has the lock
-                # A repeated call writes the key again, and must keep it.
+            # If the key existed and held the lock before this call, an earlier call has the lock.
+            if own != holder or own.version == 1:
+                # If a later call with this lease has written the key again, that call needs it.
                 unchanged = Compare(key, "mod_revision", "==", own.mod_revision)
                 delete = (TxnOp(delete=DeleteRange(key)),)
-                if own.version > 1:  # the earlier call can have got the lock since
+                # An earlier call has created the key, and may have got the lock meanwhile. So
+                # delete the key only if an older one exists.
+                if own.version > 1:
                     first = own.create_revision - 1
                     is_oldest = Compare(name + b"/", "create_revision", ">", first, name + b"0")
                     delete = (TxnOp(txn=Txn((is_oldest,), (), delete)),)
@@ -77,6 +103,11 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tup
 
 
 async def _wait_for_turn(call: EtcdCall, name: bytes, own: StoredKey) -> int:
+    """Wait until `own` is the oldest key of the lock, and return the revision of that read.
+
+    Raises etcd's status for an expired session if `own` is deleted first.
+    """
+    # The newest of the older keys. Watching only this key wakes one waiter for each release.
     older = _oldest(name)._replace(
         keys_only=True, descending=True, max_create_revision=own.create_revision - 1
     )
@@ -97,6 +128,7 @@ async def _wait_for_turn(call: EtcdCall, name: bytes, own: StoredKey) -> int:
 
 
 async def _wait_for_change(hub: WatchHub, key: bytes, revision: int) -> None:
+    """Wait for an event of `key` after `revision`. Also return if that revision is compacted."""
     with suppress(RevisionCompacted), hub.watch(key, b"", revision + 1) as watch:
         await watch.next()
 
@@ -118,6 +150,7 @@ async def campaign(call: EtcdCall, request: pb.CampaignRequest) -> pb.CampaignRe
 
 
 async def _as_leader(call: EtcdCall, key: pb.LeaderKey, op: TxnOp) -> OpResult:
+    """Run `op` only if the key that Campaign has returned was not deleted since then."""
     node = call.writer()
     if not key.key:
         raise StatusError(StatusCode.UNKNOWN, '"leader" field must be provided')
@@ -146,13 +179,20 @@ async def leader(call: EtcdCall, request: pb.LeaderRequest) -> pb.LeaderResponse
 
 
 async def observe(call: EtcdCall, request: pb.LeaderRequest) -> None:
-    """Send each leader and value. After a compaction, continue with the current one."""
+    """Send the current leader, and then each new leader or value.
+
+    Nothing is sent while there is no leader. After a compaction, continue with the current leader.
+    """
     _check_size(request.name)
     member = call.member
     oldest = _oldest(request.name)
     current: tuple[StoredKey, ...] = ()
 
     async def report(node: MemberCaller, revision: int) -> int:
+        """Send the leader at `revision` if it has changed, and return the revision of the read.
+
+        0 means the current revision.
+        """
         nonlocal current
         await call.context.wait_for_room()
         result = await node.read(KeyValueStore.range, oldest._replace(revision=revision))
@@ -172,5 +212,6 @@ async def observe(call: EtcdCall, request: pb.LeaderRequest) -> None:
                 await watch.wait()
                 await watch.fill()
                 for key, revision in ((kv.key, kv.mod_revision) for kv, _ in watch.drain()):
+                    # While there is a leader, only a change of its key can change the result.
                     if not current or key == current[0].key:
                         await report(member.local, revision)

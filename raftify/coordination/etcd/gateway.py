@@ -1,4 +1,18 @@
-"""The JSON gateway. It converts HTTP requests to the calls of gRPC, with the same checks."""
+"""The JSON gateway: the etcd API over HTTP/1.1, for clients without gRPC, such as Patroni.
+
+The gateway has no handlers for the methods of etcd. `_HttpCall` makes an HTTP request look like a
+gRPC call, and the node's `GrpcRouter` runs it. So both ports have the same roles and limits.
+
+Example: `POST /v3/kv/range` with the body `{"key": "YQ=="}` becomes a RangeRequest for the key "a",
+and its response is converted back to JSON. A stream also has only one request, in the body. Each of
+its responses is a line `{"result": ...}` of a chunked body. An error becomes an HTTP status, or a
+last line `{"error": ...}` if the body has begun. The gateway answers `/version` and `/health`
+itself, and refuses requests from web pages.
+
+The conversion to JSON is slow, and runs on the event loop. So a response above 64 KiB is converted
+in steps of 2 ms. One lock covers each step and an equally long pause after it. All large
+conversions together therefore use about half of the time at most.
+"""
 
 from __future__ import annotations
 
@@ -20,21 +34,24 @@ from raftify.coordination.store.operations import MAX_REQUEST_BYTES
 from raftify.errors import MalformedMessage, PermissionDenied, RaftifyError
 from raftify.raft.transport.services import StatusCode, StatusError, read_single, status_of
 
+#: The methods by their URL. Some clients use etcd's older paths `/v3/kv/lease/...`.
 _METHODS: Final = {f"/v3/{method.url}": method for method in METHODS} | {
     f"/v3/kv/{method.url}": method for method in METHODS if method.url.startswith("lease/")
 }
-#: By the number of the gRPC status. The default is 500.
+#: The HTTP status for the number of a gRPC status. The default is 500.
 _HTTP_STATUS: Final = {3: 400, 4: 504, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 503}
 #: Larger responses are converted in steps.
 _MAX_INLINE_BYTES: Final = 64 << 10
-#: Seconds between two steps. A longer step has waited for something else.
+#: The longest pause after a step, in seconds. A step that seems longer was probably waiting, for
+#: example for the GIL, and should not delay all conversions further.
 _MAX_PAUSE: Final = 0.25
-#: aiohttp reads the chunks of a body without a pause, so many of them block the event loop.
+#: The maximum number of chunks in a request. aiohttp reads them without a pause, so many small
+#: chunks would block the event loop.
 _MAX_CHUNKS: Final = 4096
 
 
 class _HttpCall:
-    """Implements `CallContext`. The body has the only request."""
+    """An HTTP request as a `CallContext`. Its body is the only request of the call."""
 
     def __init__(self, request: web.BaseRequest, conversion: asyncio.Lock) -> None:
         self.request = request
@@ -42,6 +59,7 @@ class _HttpCall:
         self.stream = web.StreamResponse(headers={"Content-Type": "application/json"})
         self._was_read = False
         self._peer = request.get_extra_info("peername") or ("", 0)
+        #: The client's certificate, in the form in which gRPC provides it.
         self._auth: dict[str, list[bytes]] = {}
         if (tls := request.get_extra_info("ssl_object")) and (certificate := tls.getpeercert()):
             names = certificate.get("subjectAltName", ())
@@ -49,7 +67,8 @@ class _HttpCall:
             self._auth["peer_dns"] = [name.encode() for kind, name in names if kind == "DNS"]
             self._auth["x509_pem_cert"] = [pem.encode()]
         elif request.transport is None or request.transport.is_closing():
-            # The certificate is no longer known, and a caller without one can have more rights.
+            # The connection is closed, so its certificate is no longer known. The call must not run
+            # as a caller without a certificate, which can have more rights.
             raise asyncio.CancelledError
 
     def auth_context(self) -> dict[str, list[bytes]]:
@@ -62,10 +81,12 @@ class _HttpCall:
         return GATEWAY, ("hasleader", self.request.headers.get("Grpc-Metadata-Hasleader", ""))
 
     async def read(self) -> bytes | None:
+        """Return the body as an encoded protobuf message at the first call, and then None."""
         if self._was_read:
             return None
         self._was_read = True
         expects = self.request.headers.get("Expect", "").lower() == "100-continue"
+        # A client such as curl waits for this line before it sends a large body.
         if expects and self.request.version >= (1, 1) and self.request.transport:
             self.request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
         try:
@@ -81,6 +102,7 @@ class _HttpCall:
             data, is_end_of_chunk = await self.request.content.readchunk()
             body += data
             chunks += is_end_of_chunk
+            # The JSON of a request is larger than its protobuf form, because bytes are in base64.
             if len(body) > 2 * MAX_REQUEST_BYTES:
                 raise MalformedMessage("etcdserver: request is too large")
             if chunks > _MAX_CHUNKS:
@@ -88,15 +110,20 @@ class _HttpCall:
         return bytes(body)
 
     async def write(self, message: bytes) -> None:
+        """Send one response of a stream as a line of JSON."""
         await self.stream.prepare(self.request)
-        # Some clients expect one message in each chunk.
+        # Write the line at once, because some clients expect one complete message in each chunk.
         parts = [b'{"result":', *[part async for part in self._to_json(message)], b"}\n"]
         line = b"".join(parts)
+        # The write can wait for the client. Do not keep the JSON twice meanwhile.
         parts.clear()
         await self.stream.write(line)
 
     async def respond(self, message: bytes) -> web.StreamResponse:
-        """Send a large response during its conversion, so that its JSON needs little memory."""
+        """Return the HTTP response for the result of a unary call.
+
+        A large result is sent during its conversion, so that its whole JSON is never in memory.
+        """
         if len(message) <= _MAX_INLINE_BYTES:
             return web.json_response(body=to_json(_METHODS[self.request.path].response, message))
         await self.stream.prepare(self.request)
@@ -105,6 +132,7 @@ class _HttpCall:
         return self.stream
 
     async def _to_json(self, message: bytes) -> AsyncIterator[bytes]:
+        """Yield the JSON of a response in parts, with a pause after each step of a large one."""
         kind = _METHODS[self.request.path].response
         if len(message) <= _MAX_INLINE_BYTES:
             yield to_json(kind, message)
@@ -123,22 +151,27 @@ class _HttpCall:
                 else:
                     is_complete = True
             finally:
-                # All conversions together leave an equal time to the other calls.
+                # Keep the lock for as long again as the step has taken, so that no other conversion
+                # runs during the pause.
                 pause = min(time.perf_counter() - start, _MAX_PAUSE)
                 asyncio.get_running_loop().call_later(pause, self._conversion.release)
             yield b"".join(step)
 
 
 async def handle_request(member: EtcdMember, request: web.BaseRequest) -> web.StreamResponse:
+    """Answer one HTTP request."""
     response = await _respond_or_reject(member, _HttpCall(request, member.conversion))
     if request.content_length is None and not request.content.is_eof():
+        # The rest of a chunked body is unread. aiohttp would read it without the limit of
+        # `_MAX_CHUNKS`, so send the response and close the connection.
         await response.prepare(request)
         await response.write_eof()
-        request.protocol.force_close()  # aiohttp would read the remaining chunks
+        request.protocol.force_close()
     return response
 
 
 async def _respond_or_reject(member: EtcdMember, call: _HttpCall) -> web.StreamResponse:
+    """Admit the caller and run the request. Convert an error to etcd's JSON form."""
     method = _METHODS.get(call.request.path)
     try:
         with member.router.admit(call, method.path if method else ""):
@@ -151,6 +184,7 @@ async def _respond_or_reject(member: EtcdMember, call: _HttpCall) -> web.StreamR
     fields = {"code": code, "message": message}
     if not call.stream.prepared:
         return web.json_response({"error": message, **fields}, status=status)
+    # The HTTP status was already sent, so the error becomes the last line of the stream.
     line = json.dumps({"error": {"grpc_code": code, "http_code": status, **fields}})
     await call.stream.write(f"{line}\n".encode())
     return call.stream
@@ -158,7 +192,8 @@ async def _respond_or_reject(member: EtcdMember, call: _HttpCall) -> web.StreamR
 
 async def _respond(member: EtcdMember, call: _HttpCall) -> web.StreamResponse:
     path = call.request.path
-    if "Origin" in call.request.headers:  # any web page can make a browser send a POST
+    # Any web page can make a browser send a POST to this port. Browsers then add this header.
+    if "Origin" in call.request.headers:
         raise PermissionDenied("the gateway does not accept requests of web pages")
     if path == "/version":
         return web.json_response({"etcdserver": VERSION, "etcdcluster": VERSION})

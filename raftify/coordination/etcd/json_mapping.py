@@ -1,4 +1,13 @@
-"""Converts between encoded protobuf messages and their standard JSON form."""
+"""Converts between encoded protobuf messages and their standard JSON form.
+
+protobuf's `json_format` does the conversion. This module adds two things. `from_json` checks a
+request more strictly, because any client can send it. `json_parts` converts a large response in
+small parts, so that the gateway can pause between them.
+
+For this, `json_parts` splits the encoded message into its fields, without decoding them. For
+example, a RangeResponse with 50,000 keys has 50,000 fields `kvs`. Each is converted separately, and
+the function writes the names, brackets and commas between them.
+"""
 
 from __future__ import annotations
 
@@ -14,13 +23,20 @@ from google.protobuf.message import Message
 
 from raftify.errors import MalformedMessage
 
+#: Standard or URL-safe base64, with optional padding and line breaks.
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_\r\n-]*+[=\r\n]*")
-#: A larger message is converted field by field. This size can have 300 small keys.
+#: A larger message is converted field by field. A message of this size can contain 300 small keys.
 _PART_BYTES: Final = 4 << 10
 
 
 def from_json(kind: type[Message], text: bytes, max_fields: int) -> bytes:
-    """Return the encoded message, without unknown fields. Raises MalformedMessage."""
+    """Convert JSON to an encoded message of the class `kind`. Unknown fields are dropped.
+
+    Raises:
+        MalformedMessage: `text` is not such a message, or has more than `max_fields` values.
+    """
+    # Each value in an object or an array follows one of these characters. So they give an upper
+    # bound before anything is parsed.
     if sum(map(text.count, b",[{")) > max_fields:
         raise MalformedMessage("a request with too many fields")
     try:
@@ -37,7 +53,11 @@ def from_json(kind: type[Message], text: bytes, max_fields: int) -> bytes:
 
 
 def _check_base64(kind: Any, values: dict[str, Any]) -> None:
-    """Raise ValueError for invalid characters, which protobuf's parser drops silently."""
+    """Raise ValueError if a field of bytes, at any depth, has characters that are not base64.
+
+    protobuf's parser would drop these characters silently, and the request would use another key or
+    value. `kind` is the descriptor of the message.
+    """
     for name, value in values.items():
         field = kind.fields_by_name.get(name) or kind.fields_by_camelcase_name.get(name)
         for item in (value if isinstance(value, list) else [value]) if field and value else ():
@@ -52,9 +72,10 @@ def to_json(kind: type[Message], data: bytes) -> bytes:
 
 
 def json_parts(kind: type[Message], data: memoryview) -> Iterator[bytes]:
-    """Yield the JSON form of a response in parts, each after little work.
+    """Yield the JSON form of an encoded response in parts. Each part needs little work.
 
-    The items of a repeated field must be adjacent, and no other field may occur twice.
+    The items of a repeated field must be adjacent in `data`, and no other field may occur twice.
+    The encoders in `responses.py` ensure this.
     """
     if len(data) <= _PART_BYTES:
         yield _dump(_values(kind, data))
@@ -84,18 +105,23 @@ def _dump(value: object) -> bytes:
 
 
 def _records(data: memoryview) -> Iterator[tuple[int, memoryview, memoryview]]:
-    """Yield the number, the encoding and the content of each field. Responses have no floats."""
+    """Yield each field of a message: its number, its complete encoding, and its content.
+
+    The content of a number is empty. Only varints and fields with a length are supported, because
+    the responses have no floats or other fields of fixed size.
+    """
     start = 0
     while start < len(data):
         tag, position = _varint(data, start)
         length, position = _varint(data, position)
+        # Wire type 2 has `length` bytes of content. Otherwise the varint was the value itself.
         end = position + (length if tag & 7 == 2 else 0)
         yield tag >> 3, data[start:end], data[position:end]
         start = end
 
 
 def _varint(data: memoryview, position: int) -> tuple[int, int]:
-    """Return the number at `position`, and its end."""
+    """Return the varint at `position`, and the position after it."""
     value = shift = 0
     while (byte := data[position]) >= 0x80:
         value, shift, position = value | (byte & 0x7F) << shift, shift + 7, position + 1

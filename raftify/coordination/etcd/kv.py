@@ -1,4 +1,22 @@
-"""The services KV and Lease."""
+"""The gRPC services KV and Lease of etcd.
+
+Most handlers convert their request to an operation of the store, run it as one command or one read,
+and convert the result. A transaction without writes is a read, and needs no log entry.
+
+`keep_alive` is more complex. Each renewal is a log entry, and one stream can carry thousands of
+leases. The Go client repeats each unanswered request twice per second. If the member answered every
+repetition, a short delay would create more requests, and the backlog would grow until the leases
+expire. So a stream renews up to 512 leases at a time, and responds in the order of the requests.
+While 16 or more of its leases wait, it has a *backlog*, and these rules apply:
+
+- A request for a lease that already waits is dropped. Example: 1,000 leases wait, and the client
+  repeats all requests. The member still renews each lease once, and sends 1,000 responses.
+- Before each batch, the stream reads the requests that have arrived, for at most 0.5 s. So the
+  repetitions are dropped while their leases still wait.
+- A dropped request makes the member hold the other writes of etcd clients for up to a second. A
+  stream receives only one request in each iteration of the event loop, and these writes would make
+  the iterations slow.
+"""
 
 from __future__ import annotations
 
@@ -28,24 +46,29 @@ from raftify.coordination.store.operations import (
 )
 from raftify.coordination.store.steps import finish
 
-# In the order of the enums.
+#: The values of the protobuf enums SortTarget, CompareTarget and CompareResult, by their number.
 _SORT_TARGETS: Final = ("key", "version", "create_revision", "mod_revision", "value")
 _TARGETS: Final = ("version", "create_revision", "mod_revision", "value", "lease")
 _OPERATORS: Final = ("==", ">", "<", "!=")
-#: Seconds, as in etcd.
+#: The shortest TTL in seconds, as in etcd. A request for less gets this TTL.
 _MIN_TTL: Final = 2
-#: For one stream: concurrent renewals, waiting requests, and waiting leases that are a backlog.
+#: The maximum number of renewals in one batch of a stream.
 _MAX_RENEWALS: Final = 512
+#: The maximum number of requests in the queue of a stream. The stream then stops reading.
 _MAX_WAITING: Final = 10_000
+#: From this number of waiting leases on, a stream has a backlog.
 _BACKLOG: Final = 16
-#: Memory of a waiting request. The request of a running renewal needs more, but they are fewer.
+#: The memory with which a waiting request counts for its client's share. A running renewal needs
+#: more, but there are few of them.
 _WAITING_BYTES: Final = 2048
-#: Seconds without a request after which a backlog is complete, and the longest wait for that.
+#: Seconds without a request after which a stream with a backlog has read all available requests.
 _PAUSE: Final = 0.01
+#: The longest wait for such a pause, in seconds.
 _MAX_READ_TIME: Final = 0.5
 
 
 def _option(values: Sequence[object], number: int, what: str) -> Any:
+    """Return the value for the number of an enum. protobuf also accepts undefined numbers."""
     if not 0 <= number < len(values):
         raise InvalidRequest(f"invalid {what} option")
     return values[number]
@@ -122,14 +145,18 @@ async def txn(call: EtcdCall, request: pb.TxnRequest) -> bytes:
     wanted = _txn(request)
     write = partial(responses.write_txn, wanted)
     if wanted.is_read_only:
+        # The read can be stale only if all operations are ranges with `serializable`.
         flags = {op.request_range.serializable for op in (*request.success, *request.failure)}
         return await call.read(
             lambda store, size: store.select_txn(wanted, size), write, is_stale=flags == {True}
         )
     async with call.batched_writer() as node:
-        check_size(wanted)  # a much larger one exceeds the limit of the log's format
+        # The store checks this, too. But a much larger transaction exceeds `MAX_VALUES`, and would
+        # be rejected without etcd's error text.
+        check_size(wanted)
         result = await node.call(KeyValueStore.txn, wanted)
-    # Without pauses, because no budget counts a result that waits for its encoding.
+    # Encode without pauses. No limit counts this result before it is encoded, so many paused calls
+    # could fill the memory.
     finish(write(out := BytesIO(), result, call.header))
     return out.getvalue()
 
@@ -153,20 +180,19 @@ async def revoke(call: EtcdCall, request: pb.LeaseRevokeRequest) -> pb.LeaseRevo
 
 
 async def keep_alive(call: EtcdCall, _: object) -> None:
-    """Renew leases in batches, and respond in the order of the requests.
-
-    The Go client repeats each unanswered request twice per second, so a backlog would grow until
-    the leases end. Therefore, a lease is not added to a backlog that contains it, and all
-    available requests are read before the next batch. Such a repetition also delays other writes:
-    a stream gets only one request in each iteration of the event loop.
-    """
-    call.writer()  # a read-only client must not delay writes
+    """Serve a LeaseKeepAlive stream. The module's docstring explains the rules for a backlog."""
+    # Reject a read-only client now, so that it cannot use `throttle` to delay writes.
+    call.writer()
+    # The ids that wait for a batch, in the order of their requests.
     requests = asyncio.Queue[int](_MAX_WAITING)
+    # The number of requests without a response, for each lease.
     waiting = Counter[int]()
     received = asyncio.Event()
 
     async def start(lease_id: int) -> asyncio.Task[pb.LeaseKeepAliveResponse]:
-        # Only the stream waits. Cancelling many waiters of a semaphore takes quadratic time.
+        """Start a renewal as soon as the client may have one more concurrent write."""
+        # Acquire the semaphore here, not in each task. Cancelling many waiters of a semaphore takes
+        # quadratic time.
         await call.context.yield_to_new_calls()
         await call.context.writes.acquire()
         renewal = tasks.create_task(_renew(call, lease_id))
@@ -174,6 +200,7 @@ async def keep_alive(call: EtcdCall, _: object) -> None:
         return renewal
 
     async def respond() -> None:
+        """Renew one batch after another, and send the responses in order."""
         while True:
             ids = [await requests.get()]
             if len(waiting) >= _BACKLOG:
@@ -204,6 +231,7 @@ async def keep_alive(call: EtcdCall, _: object) -> None:
 
 
 async def _wait_for_pause(received: asyncio.Event) -> None:
+    """Wait until no request has arrived for `_PAUSE`, but at most for `_MAX_READ_TIME`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(_MAX_READ_TIME):
             while received.is_set():
@@ -212,10 +240,12 @@ async def _wait_for_pause(received: asyncio.Event) -> None:
 
 
 async def _renew(call: EtcdCall, lease_id: int) -> pb.LeaseKeepAliveResponse:
+    """Renew a lease. As in etcd, an unknown lease gets the TTL 0, and the stream stays open."""
     try:
         lease = await call.writer().call(KeyValueStore.renew, lease_id)
     except LeaseNotFound:
-        # Not `local_header`: reads run one at a time, so a flood of these would delay all others.
+        # Read the revision directly, not with `local_header`. Reads run one at a time, so many
+        # requests for unknown leases would delay all other reads.
         revision = call.member.node.raft.state_machine().state.revision
         return pb.LeaseKeepAliveResponse(header=call.header(revision), ID=lease_id, TTL=0)
     header = call.header(lease.revision)

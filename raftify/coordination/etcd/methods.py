@@ -1,4 +1,4 @@
-"""The table of all methods, and the services Cluster and Maintenance."""
+"""The table of all methods of the etcd API, and its gRPC services Cluster and Maintenance."""
 
 from __future__ import annotations
 
@@ -20,7 +20,8 @@ async def _member_list(call: EtcdCall, request: pb.MemberListRequest) -> pb.Memb
     scheme = "https" if call.member.config.tls else "http"
     response = pb.MemberListResponse(header=call.header(0))
     for node_id, peer in sorted(membership.peers.items()):
-        # Clients connect to these addresses with the protocol of this call.
+        # A client connects to the `clientURLs` with the protocol that it has used for this call. So
+        # a client of the gateway gets the addresses of the gateways.
         address = gateways.get(node_id) if call.has_metadata(GATEWAY) else peer.address
         response.members.add(
             ID=node_id,
@@ -33,7 +34,7 @@ async def _member_list(call: EtcdCall, request: pb.MemberListRequest) -> pb.Memb
 
 
 def _size(store: KeyValueStore) -> int:
-    """Return at least 1, because etcdctl divides by the size."""
+    """Return the size of the data for Status. It is at least 1, because etcdctl divides by it."""
     return store.data_bytes or 1
 
 
@@ -56,6 +57,7 @@ async def _status(call: EtcdCall, _: object) -> pb.StatusResponse:
 
 
 async def _alarm(call: EtcdCall, request: pb.AlarmRequest) -> pb.AlarmResponse:
+    """Report no alarms. `etcdctl endpoint health` calls this, and fails without it."""
     if request.action == pb.AlarmRequest.ACTIVATE:
         raise StatusError(StatusCode.UNIMPLEMENTED, "raftify does not support alarms")
     return pb.AlarmResponse(header=await call.local_header())
@@ -67,7 +69,15 @@ async def _defragment(call: EtcdCall, _: object) -> pb.DefragmentResponse:
 
 
 class EtcdMethod(NamedTuple):
-    """`path` is that of gRPC. `url` is that of the gateway, after "/v3/"."""
+    """One method of the etcd API.
+
+    Attributes:
+        path: its gRPC path, such as "/etcdserverpb.KV/Range".
+        url: its path at the gateway, after "/v3/".
+        handler: takes the call and the request. It returns the response of a unary method, as a
+            message or as bytes. A handler of a stream sends its responses itself.
+        request, response: the protobuf classes of its messages.
+    """
 
     path: str
     url: str
@@ -86,7 +96,10 @@ class EtcdMethod(NamedTuple):
 def _method(
     name: str, url: str, handler: Callable[[EtcdCall, Any], Awaitable[object]]
 ) -> EtcdMethod:
+    """Describe the method `name`, such as "KV/Range", with the types from `etcd.proto`."""
     service, method = name.split("/")
+    # The path needs etcd's package name. Our messages have another one, so that a program can also
+    # import a client of etcd.
     package = {"Lock": "v3lockpb", "Election": "v3electionpb"}.get(service, "etcdserverpb")
     found = pb.DESCRIPTOR.services_by_name[service].methods_by_name[method]
     return EtcdMethod(
@@ -121,7 +134,7 @@ METHODS: Final = (
 )
 
 _NOT_SUPPORTED: Final = "raftify does not support this call of etcd: "
-#: The statuses of the other methods, by method or by service.
+#: The status and the message for the methods that are not supported, by method or by gRPC service.
 UNSUPPORTED: Final = {
     "Auth/Authenticate": (
         StatusCode.FAILED_PRECONDITION,

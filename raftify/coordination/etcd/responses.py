@@ -1,7 +1,16 @@
 """Encodes the responses that can be large, in steps.
 
-The concatenation of two encoded messages is a message with the repeated fields of both. So each
-step appends a part of the items, and no object holds all of them.
+Building one protobuf message with 50,000 keys would block the event loop, and would copy all keys
+once more. But the concatenation of two encoded messages is a valid message, with the repeated
+fields of both. So a `write_*` function first writes a message with the header to a buffer. Each
+further step appends a message with a part of the items. For example, a range of 1,000 small keys
+becomes a header and about four messages of keys. The client decodes them as one response.
+
+The results of a transaction are nested messages, which need their length before their content.
+`_field` reserves space for this length, and fills it in afterwards.
+
+The items of a repeated field stay adjacent, and no other field is written twice, because
+`json_mapping.json_parts` requires this.
 """
 
 from __future__ import annotations
@@ -20,10 +29,11 @@ T = TypeVar("T")
 #: Returns the header for a revision.
 Header = Callable[[int], pb.ResponseHeader]
 
-#: A step ends with the item that exceeds this size. An item counts with `_ITEM_BYTES` more.
+#: A step ends with the item that exceeds this size. Each item counts with `_ITEM_BYTES` more, so
+#: that a step also has a limited number of small items.
 _STEP_BYTES: Final = 256 << 10
 _ITEM_BYTES: Final = 1024
-#: The longest encoding of the length of a field.
+#: The size of the longest varint for the length of a field.
 _LENGTH_BYTES: Final = 5
 
 
@@ -54,6 +64,7 @@ def write_range(out: BytesIO, result: OpResult, header: Header) -> Steps[None]:
 
 
 def write_txn(request: Txn, out: BytesIO, result: OpResult, header: Header) -> Steps[None]:
+    """Encode the result of a transaction. `request` tells the kind of each operation's result."""
     head = pb.TxnResponse(header=header(result.revision), succeeded=result.succeeded)
     out.write(head.SerializeToString())
     branch = request.success if result.succeeded else request.failure
@@ -76,7 +87,8 @@ def write_txn(request: Txn, out: BytesIO, result: OpResult, header: Header) -> S
 
 
 def write_lease(out: BytesIO, lease: LeaseInfo, header: Header) -> Steps[None]:
-    # Time has passed since the last command. As in etcd, the result is below the granted TTL.
+    # The store's clock shows the time of the last entry, so less time remains than it reports.
+    # Round down to the next lower second. As in etcd, the result is then below the granted TTL.
     remaining = max(math.ceil(min(lease.remaining, lease.ttl)) - 1, 0)
     head = pb.LeaseTimeToLiveResponse(
         header=header(lease.revision), ID=lease.id, TTL=remaining, grantedTTL=math.ceil(lease.ttl)
@@ -96,10 +108,12 @@ def write_lease_ids(out: BytesIO, result: tuple[int, list[int]], header: Header)
 
 
 def _inner_header(revision: int) -> pb.ResponseHeader:
+    """Return the header of an operation in a transaction. As in etcd, it has only a revision."""
     return pb.ResponseHeader(revision=revision)
 
 
 def _parts(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]:
+    """Split the items into lists for one step each."""
     part, size = list[T](), 0
     for item in items:
         part.append(item)
@@ -112,10 +126,12 @@ def _parts(items: Iterable[T], size_of: Callable[[T], int]) -> Iterator[list[T]]
 
 @contextmanager
 def _field(out: BytesIO, number: int) -> Iterator[None]:
-    """Make the bytes that the block writes a field. `number` must be below 16.
+    """Turn the bytes that the block writes into a nested message in the field `number`.
 
-    The length precedes them. A large field is not moved, so its length keeps all five bytes,
-    which protobuf permits.
+    The tag and the length precede the content, but the length is known only afterwards. So five
+    bytes are reserved for it. Small content is then moved, so that the length has its shortest
+    form. Moving large content would take too long, so its length keeps all five bytes, which
+    protobuf permits. `number` must be below 16, so that the tag has one byte.
     """
     out.write(bytes([number << 3 | 2]) + bytes(_LENGTH_BYTES))
     start = out.tell()
@@ -129,5 +145,6 @@ def _field(out: BytesIO, number: int) -> Iterator[None]:
         moved = out.read()
         out.truncate(start - _LENGTH_BYTES)
     out.seek(start - _LENGTH_BYTES)
+    # The length as a varint of `width` bytes: seven bits in each, and 0x80 in all but the last.
     out.write(bytes(size >> 7 * i & 0x7F | 0x80 * (i < width - 1) for i in range(width)) + moved)
     out.seek(0, 2)

@@ -1,4 +1,14 @@
-"""`serve_etcd`: runs the etcd API on a member."""
+"""`serve_etcd`: runs the etcd API on a member.
+
+It adds the methods of `methods.py` to the node's client port, and opens the JSON gateway if there
+is one. For each call, it decodes the request, runs the handler, and converts an error to etcd's
+status. It also runs two tasks:
+
+- `_publish` stores the address of this member's gateway in the replicated state, for MemberList.
+- `_monitor_leader` serves the metadata `hasleader`, with which a client asks to fail if its member
+  has no leader. Such a unary call fails at once. Such a stream ends only if there is no leader for
+  `Config.request_timeout`, so it survives a normal election.
+"""
 
 from __future__ import annotations
 
@@ -40,9 +50,9 @@ async def serve_etcd(
     All other calls fail with UNAVAILABLE.
 
     Args:
-        hub: from `run_member`.
-        gateway: `host:port` of the JSON gateway. With the host 0.0.0.0 or [::], clients are told
-            the host of the node's address.
+        hub: the watches of this member, from `run_member`.
+        gateway: `host:port` of the JSON gateway. With the host 0.0.0.0 or [::], the member list
+            has the host of the node's address instead.
 
     Raises:
         ConfigError: `gateway` is invalid, or the extra `http` is not installed.
@@ -61,7 +71,8 @@ async def serve_etcd(
     async with AsyncExitStack() as stack:
         if address:
             require_extra("http", "aiohttp", "the gateway")
-            await asyncio.to_thread(import_module, "aiohttp.web")  # it would delay heartbeats
+            # The import is slow. On the event loop, it would delay heartbeats.
+            await asyncio.to_thread(import_module, "aiohttp.web")
             from raftify.coordination.etcd.gateway import handle_request  # noqa: PLC0415
 
             handle = partial(handle_request, member)
@@ -73,7 +84,10 @@ async def serve_etcd(
 
 
 async def _publish(node: MemberCaller, gateway: Address | None) -> None:
-    """Replicate the address of the gateway, so that all members know it without a leader."""
+    """Store the address of this member's gateway, so that each member can list all gateways.
+
+    Without a gateway, this removes the address of an earlier start. It retries until it succeeds.
+    """
     while True:
         with suppress(RaftifyError):
             await node.raft.ready()
@@ -94,6 +108,7 @@ async def _reject(code: StatusCode, message: str, *_: object) -> None:
 async def _serve(
     member: EtcdMember, method: EtcdMethod, context: GrpcCall, data: bytes
 ) -> bytes | None:
+    """Run one call, and raise its error as a status of etcd."""
     try:
         return await _run(EtcdCall(member, context, method.request), method, data)
     except (RaftifyError, ExceptionGroup) as error:
@@ -101,6 +116,7 @@ async def _serve(
 
 
 async def _run(call: EtcdCall, method: EtcdMethod, data: bytes) -> bytes | None:
+    """Run the handler of `method`. Return the response of a unary call, or None for a stream."""
     request = call.decode(data)
     needs_leader = call.has_metadata(("hasleader", "true"))
     if not method.writes_stream:
@@ -108,6 +124,7 @@ async def _run(call: EtcdCall, method: EtcdMethod, data: bytes) -> bytes | None:
             raise NoLeader("this node has no leader")
         return call.encode(await method.handler(call, request))
     try:
+        # This timeout has no deadline. `_monitor_leader` sets one to end the stream.
         async with asyncio.timeout(None) as no_leader:
             if needs_leader:
                 call.member.needing_leader.add(no_leader)
@@ -122,9 +139,10 @@ async def _run(call: EtcdCall, method: EtcdMethod, data: bytes) -> bytes | None:
 
 
 async def _monitor_leader(member: EtcdMember) -> None:
-    """End the streams that need a leader if there is none. One task serves all of them.
+    """End the streams with `hasleader` if there is no leader for `Config.request_timeout`.
 
-    They stay during a normal election, because Go clients would end their watches.
+    The streams must survive a normal election, because the Go client ends its watches after the
+    error "no leader". One task checks for all streams, so that an idle stream needs no timer.
     """
     with suppress(NodeStopped):
         while True:
@@ -133,6 +151,7 @@ async def _monitor_leader(member: EtcdMember) -> None:
             except DeadlineExceeded:
                 while member.needing_leader and not member.node.raft.get_leader_id():
                     member.needing_leader.pop().reschedule(0)
-                    await asyncio.sleep(0)  # thousands at once would delay the election
+                    # Ending thousands of streams at once would delay the election.
+                    await asyncio.sleep(0)
             else:
                 await asyncio.sleep(_INTERVAL)

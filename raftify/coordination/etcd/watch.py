@@ -1,4 +1,28 @@
-"""The service Watch."""
+"""The gRPC service Watch of etcd.
+
+One stream carries many watches, which the client creates and cancels with requests. Each watch has
+a task that takes pages of events from the `WatchHub`, and sends them. If the client does not read,
+these tasks wait. Their watches fall behind in the hub, and later read the history. A watch whose
+events were compacted is cancelled with `compact_revision`.
+
+After a lost connection, a client resumes each watch after the last revision that it has received.
+This can also be the revision of a *progress response*, which has no events. The client asks for one
+with a progress request, for all watches of the stream. A watch with `progress_notify` gets one
+every 5 s. So a wrong revision in such a response would lose or repeat events.
+
+Example: the member is at revision 50, and a watch has sent its events only up to 40. A progress
+response with 50 would make the client skip 41 to 50 after a reconnect. So the response waits until
+the watch has caught up. It also waits if the client has come from another member and resumes at 60,
+because the client would go back to 51. It does not wait for a watch that starts at a revision which
+the whole cluster has not reached.
+
+Invariants:
+
+- The response `created` precedes all events of its watch, and nothing follows `canceled`.
+- All events of one revision are in one response, unless the watch has set `fragment`.
+- Only the holder of `_Stream._sending` takes events or sends a response. So a progress response
+  cannot pass events that a task has already taken.
+"""
 
 from __future__ import annotations
 
@@ -16,49 +40,59 @@ from raftify.coordination.store.operations import ALL, KeyEvent, RevisionCompact
 from raftify.coordination.store.watches import LocalWatch
 from raftify.errors import NoLeader, Overloaded, ProposalDropped, RaftifyError
 
-#: A watch needs 5 KiB. For these limits, it counts once more for each KiB of its request. Such
-#: large watches can fill only half of a node, so that a few requests cannot exclude other clients.
+#: The limits for the sum of the *weights* of the watches on one stream and on one node. A watch
+#: needs 5 KiB. Its weight is 1, plus 1 for each KiB of its request. A watch with a higher weight
+#: than 1 is accepted only up to half of the node's limit, so a few large requests cannot exclude
+#: other clients.
 _MAX_STREAM_WATCHES: Final = 20_000
 _MAX_NODE_WATCHES: Final = 40_000
+#: For a watch with `fragment`, a response is split at this size.
 _FRAGMENT_BYTES: Final = 1 << 20
 #: Seconds between the responses for `progress_notify`.
 _NOTIFY_INTERVAL: Final = 5.0
 #: Seconds between the checks whether a progress request can be answered: at first, and at most.
 _FIRST_DELAY: Final = 0.005
 _MAX_DELAY: Final = 0.2
+#: The `watch_id` of a response that belongs to no single watch.
 _WHOLE_STREAM: Final = -1
 
 
 async def watch(call: EtcdCall, _: object) -> None:
+    """Serve a Watch stream until the client or the member ends it."""
     try:
         async with asyncio.TaskGroup() as tasks:
             await _Stream(call, tasks).serve()
     except* (NoLeader, Overloaded):
-        # Go clients would not reconnect after the statuses of these errors.
+        # The Go client would end its watches after the statuses of these errors. ProposalDropped
+        # becomes UNAVAILABLE with "leader changed", after which it reconnects.
         raise ProposalDropped("the state is not available") from None
 
 
 @dataclass(slots=True)
 class _Watch:
-    """`source` is set when the task has started."""
+    """One watch of a stream. `source` is None until its task has started."""
 
     request: pb.WatchCreateRequest
     task: asyncio.Task[None]
     source: LocalWatch | None = None
-    #: The cluster had not reached the start revision, so the client did not resume from it.
+    #: True if the cluster had not reached the start revision. The client has then chosen a future
+    #: revision, and is not resuming from a member that is ahead of this one.
     is_future: bool = False
 
     def is_at(self, revision: int) -> bool:
-        """True if a client that resumes after the hub's `revision` misses and repeats nothing."""
+        """Return True if a progress response with the hub's `revision` is correct for this watch.
+
+        A client that resumes after `revision` must miss no event, so the watch must be idle. It
+        must also get no event twice, so the watch must not be ahead of `revision`.
+        """
         start = max(revision + 1, self.request.start_revision if self.is_future else 0)
         return bool(self.source and self.source.is_idle and self.source.start <= start)
 
 
 class _Stream:
-    """Each watch has a task. Only the holder of `_sending` takes events and sends responses.
+    """The watches of one Watch call.
 
-    If the client does not read, the tasks wait, and later read their events from the history.
-    An idle stream has no timer, unless a watch has `progress_notify`.
+    An idle stream has no timer, unless a watch has had `progress_notify`.
     """
 
     def __init__(self, call: EtcdCall, tasks: asyncio.TaskGroup) -> None:
@@ -66,15 +100,19 @@ class _Stream:
         self._member = call.member
         self._tasks = tasks
         self._watches: dict[int, _Watch] = {}
+        #: The next id for a watch whose client has not chosen one.
         self._next_id = 0
+        #: The sum of the weights of this stream's watches.
         self._weight = 0
         self._sending = asyncio.Lock()
-        #: The progress requests without a response.
+        #: The number of progress requests without a response. `_answer_progress` runs while it is
+        #: not 0.
         self._progress_requests = 0
+        #: True after the task of `_notify_progress` was started.
         self._is_notifying = False
 
     async def serve(self) -> None:
-        """Process the requests. The tasks continue after the last one."""
+        """Process the client's requests. As in etcd, the watches continue after the last one."""
         while request := await self._call.receive():
             match request.WhichOneof("request_union"):
                 case "create_request":
@@ -85,15 +123,18 @@ class _Stream:
                     if not self._progress_requests:
                         self._tasks.create_task(self._answer_progress())
                     self._progress_requests += 1
-        await asyncio.Event().wait()  # as in etcd, the stream stays open
+        await asyncio.Event().wait()
 
     async def _send(self, watch_id: int, revision: int, **fields: Any) -> None:
         header = self._call.header(revision)
         await self._call.send(pb.WatchResponse(header=header, watch_id=watch_id, **fields))
 
     async def _create(self, received: pb.WatchCreateRequest) -> None:
-        # The received object keeps the memory of the whole request, with unknown fields.
+        """Start a watch and confirm it, or refuse it with a reason."""
+        # Make a copy. `received` is a part of the whole request, and would keep all of it in
+        # memory, including unknown fields that the weight does not count.
         request = pb.WatchCreateRequest.FromString(received.SerializeToString())
+        # As in etcd, an empty key means the lowest key, which is one zero byte.
         request.key = request.key or ALL
         weight = 1 + request.ByteSize() // 1024
         revision = (await self._call.local_header()).revision
@@ -125,6 +166,7 @@ class _Stream:
             await self._send(request.watch_id, revision, created=True)
 
     def _problem(self, request: pb.WatchCreateRequest, weight: int) -> str:
+        """Return the reason to refuse a new watch, or "" to accept it."""
         if request.range_end not in (b"", ALL) and request.key >= request.range_end:
             return "mvcc: watcher range is empty"
         if request.watch_id and request.watch_id in self._watches:
@@ -145,12 +187,14 @@ class _Stream:
 
     async def _cancel(self, watch_id: int) -> None:
         revision = (await self._call.local_header()).revision
-        async with self._sending:  # a cancelled write would break the stream
+        # With the lock, the task is not sending. Cancelling it in a write would break the stream.
+        async with self._sending:
             if found := self._watches.pop(watch_id, None):
                 found.task.cancel()
                 await self._send(watch_id, revision, canceled=True)
 
     async def _run(self, request: pb.WatchCreateRequest) -> None:
+        """Send the events of one watch. If it cannot continue, send `canceled` with the cause."""
         own = self._watches[request.watch_id]
         hub = self._member.hub
         reason = ""
@@ -173,7 +217,11 @@ class _Stream:
             )
 
     async def _send_page(self, request: pb.WatchCreateRequest, source: LocalWatch) -> str:
-        """Return the reason if the watch cannot continue."""
+        """Send the first page of `source` as one response, or as fragments.
+
+        Return "", or the reason to cancel the watch if the response would be too large.
+        """
+        # 1 KiB remains for the other fields of the response.
         limit = self._member.config.max_grpc_message_bytes - 1024
         revision = source.pages[0].events[-1].current.mod_revision
         part = list[pb.Event]()
@@ -194,6 +242,11 @@ class _Stream:
         return ""
 
     async def _answer_progress(self) -> None:
+        """Answer each progress request when all watches have reached the member's revision.
+
+        The revision is read when the work on this request begins. The response can have a later
+        one.
+        """
         while self._progress_requests:
             wanted = (await self._call.local_header()).revision
             delay = _FIRST_DELAY
@@ -210,7 +263,11 @@ class _Stream:
             self._progress_requests -= 1
 
     async def _find_future_watches(self) -> None:
-        """Ask the leader whether watches start in the future, or this member is only behind."""
+        """Set `is_future` for the watches that start beyond the revision of the whole cluster.
+
+        A watch can also start beyond the hub's revision because this member is behind. Only a
+        linearizable read can tell the two cases apart.
+        """
         start = self._member.hub.revision + 1
         watches = self._watches.values()
         if ahead := [w for w in watches if w.request.start_revision > start and not w.is_future]:
@@ -220,6 +277,11 @@ class _Stream:
                     each.is_future = each.request.start_revision > revision + 1
 
     async def _notify_progress(self) -> None:
+        """Regularly send the hub's revision to each idle watch with `progress_notify`.
+
+        A watch that starts at a later revision gets nothing, because its client would resume too
+        early.
+        """
         while True:
             await asyncio.sleep(_NOTIFY_INTERVAL)
             for watch_id in [i for i, w in self._watches.items() if w.request.progress_notify]:
@@ -235,13 +297,19 @@ class _Stream:
 
 
 def _emptied(events: list[pb.Event]) -> Iterator[pb.Event]:
-    """Yield the events, and then free them. The response has copies, and can wait for long."""
+    """Yield the events, and then clear the list.
+
+    The response copies the events, and can then wait long for the client. The list must not keep a
+    second copy meanwhile.
+    """
     yield from events
     events.clear()
 
 
 def _selected(request: pb.WatchCreateRequest, events: Iterable[KeyEvent]) -> Iterator[pb.Event]:
-    omitted = set[int](request.filters)  # a filter has the number of its type of event
+    """Convert the events that pass the filters of `request` to protobuf messages."""
+    # The number of a filter equals that of the type of event that it removes.
+    omitted = set[int](request.filters)
     for current, previous in events:
         kind = pb.Event.PUT if current.version else pb.Event.DELETE
         if kind not in omitted:
