@@ -68,7 +68,8 @@ class RemoteBackend:
     """
 
     def __init__(self, new_client: Callable[[], RaftServiceClient], config: Config) -> None:
-        self._new_client, self._config = new_client, config
+        self._new_client = new_client
+        self._config = config
         self._create()  # checks the arguments
 
     def _create(self) -> None:
@@ -79,7 +80,8 @@ class RemoteBackend:
     async def __call__(self) -> AsyncIterator[tuple[StoreCaller, RemoteEvents]]:
         if not hasattr(self, "client"):
             self._create()
-        client, (caller, events) = self.client, self.parts
+        client = self.client
+        (caller, events) = self.parts
         del self.client, self.parts  # a process can fork only after its channels are freed
         async with client:
             try:
