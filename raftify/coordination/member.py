@@ -1,4 +1,21 @@
-"""A member of the coordination service: its node and its tasks."""
+"""A member of the coordination service: its node and its background tasks.
+
+`EmbeddedMember` opens the Raft node of `serve`. `run_member` adds the parts that the state machine
+cannot provide itself: the `WatchHub`, the handler for changes of the limits, and the expiry of
+leases.
+
+The store must be deterministic, so it has no timer. Its clock advances only with log entries, in
+which the leader writes the time that it has measured. So the leader proposes the command `expire`
+at the next deadline of a lease or a delayed item.
+
+The leader also proposes `expire` every 0.5 s while any deadline exists, because the time since its
+last entry is lost when it fails. Example: a lease of 10 s is granted, and the leader fails after
+8 s. The new leader finds at most about 2.5 s remaining, not 10 s. So a lease can end late, but
+never early, and repeated elections cannot keep it alive.
+
+Without a deadline, the leader proposes `expire` only once, after its election. It then checks its
+own store every 0.5 s, and writes nothing.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +38,8 @@ from raftify.raft.config import Config
 from raftify.raft.config.protection import with_arguments
 from raftify.raft.service import Service
 
-#: Seconds between two calls of `expire`. The time since the last one is lost with the leader.
+#: The longest and the shortest time between two rounds of `expire`, in seconds. The shortest time
+#: lets one command handle many leases whose deadlines are close together.
 _MAX_INTERVAL: Final = 0.5
 _MIN_INTERVAL: Final = 0.05
 
@@ -32,8 +50,11 @@ class EmbeddedMember:
     def __init__(self, *, address: str, config: Config | None = None, **options: Any) -> None:
         config = with_arguments(config)
         self._options = {"address": address, "config": config, **options}
-        inspect.signature(Raft.open).bind(None, **self._options)  # reports a wrong name now
+        # Raise TypeError for a wrong argument name now, not when the `with` block begins.
+        inspect.signature(Raft.open).bind(None, **self._options)
         self._raft: Raft[CoordinationMachine] | None = None
+        #: Exists before the node does, so that health checks work during the start and after its
+        #: failure.
         self.monitor = NodeMonitor(str(address), config)
 
     @property
@@ -44,6 +65,7 @@ class EmbeddedMember:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[MemberCaller]:
+        """Run the node during the block, and provide its caller."""
         async with AsyncExitStack() as stack:
             self.monitor.has_failed_to_start = False
             try:
@@ -58,15 +80,18 @@ class EmbeddedMember:
 
 @asynccontextmanager
 async def run_member(node: MemberCaller) -> AsyncIterator[WatchHub]:
-    """Serve watches. As the leader, end leases and change the settings."""
+    """Run the tasks of a member during the block, and provide its watches.
+
+    While the member is the leader, it also ends due leases and accepts changes of the limits.
+    """
     node.raft.serve(Service(request=SettingsService(node.raft).request))
     hub = WatchHub(node)
     expiry = node.raft.on_leader_change(partial(_expire_leases, node))
     watching = asyncio.create_task(hub.run(), name="raftify-watches")
 
     async def end_watches() -> None:
-        """The node can stop inside the block, for example with `raft.leave`."""
-        with suppress(Exception):  # the block of the node raises it
+        """End the watches if the node stops inside the block, for example after `raft.leave`."""
+        with suppress(Exception):  # the `with` block of the node raises its error
             await node.raft.wait_until_stopped()
         watching.cancel()
 
@@ -81,16 +106,22 @@ async def run_member(node: MemberCaller) -> AsyncIterator[WatchHub]:
 
 
 async def _expire_leases(node: MemberCaller, _term: int) -> None:
+    """Propose `expire` whenever it is due. This runs while the member is the leader."""
     local = node.stale()
+    # The time until the next deadline, or None without one. It begins at 0, so that each new leader
+    # proposes `expire` once. `MemberCaller` and the recovery of the store rely on this command.
     seconds: float | None = 0.0
     while True:
+        # After an error, the next round tries again.
         with suppress(Rejected, OutcomeUnknown, LocalApplyPending, NodeStopped):
             while seconds is not None and await node.call(KeyValueStore.expire):
-                pass  # other commands run between the steps
+                pass  # more leases can be due; other commands can run between two calls
             was_idle = seconds is None
             seconds = await local.read(lambda store: store.seconds_until_expiry())
             if was_idle and seconds is not None:
-                continue  # the clock has stood still since the lease was granted
+                # A deadline has appeared during the sleep. `seconds` is too high, because the clock
+                # may not have advanced since then. `expire` updates the clock.
+                continue
         await asyncio.sleep(
             _MAX_INTERVAL if seconds is None else min(max(seconds, _MIN_INTERVAL), _MAX_INTERVAL)
         )

@@ -15,18 +15,22 @@ _OTHER_PROGRAM: Final = "this node runs the coordination service: check the addr
 
 
 class SettingsService:
-    """Has the `request` handler of the node's `Service`, for `protocol.SETTINGS`.
+    """Handles the requests in `protocol.SETTINGS`, as the `request` of the node's `Service`.
 
-    Each client can propose a command, and the state machine does not know its role. So the leader
-    checks the role, and appends an entry that no client can propose.
+    Only an administrator may change a limit. But any client can propose a command, and the state
+    machine does not know its role. So the change is not an ordinary command. The leader receives it
+    as a request, checks the role, and appends an entry that no client can propose.
     """
 
     def __init__(self, raft: Raft[CoordinationMachine]) -> None:
         self._raft = raft
 
     async def request(self, data: bytes, caller: Caller, _deadline: float, /) -> bytes:
+        """Check and replicate a change of a limit, and return the encoded result of `apply`."""
         try:
-            protocol.decode_request(data, protocol.SETTINGS)  # another entry stops all members
+            # Check the request before it is appended. Each member stops at an entry of the leader
+            # that it cannot decode.
+            protocol.decode_request(data, protocol.SETTINGS)
         except RejectEntry:
             raise UnsupportedCommand(_OTHER_PROGRAM).with_reason(
                 ErrorReason.COORDINATION_SERVICE

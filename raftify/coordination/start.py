@@ -1,4 +1,9 @@
-"""`connect` and `serve`: use the coordination service as a client, or as one of its members."""
+"""`connect` and `serve`: use the coordination service as a client, or as one of its members.
+
+Both return a `Cluster`, and differ only in its `Backend`. With `connect`, calls and watches go to
+the members over the network. With `serve`, they go to the node in this process, which also serves
+other clients and the etcd API.
+"""
 
 from __future__ import annotations
 
@@ -61,16 +66,20 @@ def connect(
 
 
 class RemoteBackend:
-    """The `Backend` of a client. Each `with` block closes one client.
+    """The `Backend` of `connect`. Each `with` block of the `Cluster` uses and closes one client.
+
+    The first client exists before its block, because `blocking.connect` can use it without a block.
 
     Attributes:
-        client, parts: those of the next block. They connect at their first call.
+        client: the client for the next block. It connects at its first call.
+        parts: the caller and the watches that use `client`. A block takes both attributes away, and
+            the following block creates new ones.
     """
 
     def __init__(self, new_client: Callable[[], RaftServiceClient], config: Config) -> None:
         self._new_client = new_client
         self._config = config
-        self._create()  # checks the arguments
+        self._create()  # this also lets `connect` raise ConfigError for an invalid argument
 
     def _create(self) -> None:
         self.client = self._new_client()
@@ -82,7 +91,9 @@ class RemoteBackend:
             self._create()
         client = self.client
         (caller, events) = self.parts
-        del self.client, self.parts  # a process can fork only after its channels are freed
+        # Keep no reference to the client after the block. A process can fork safely only after its
+        # gRPC channels are freed.
+        del self.client, self.parts
         async with client:
             try:
                 yield caller, events
