@@ -39,7 +39,7 @@ USERS = {
     "cryptography": ["raft/transport/connection"],
     "gevent": ["concurrency/greenlets.py"],
     "google": ["raft/wire", "coordination/etcd"],
-    "grpc": ["raft/transport"],
+    "grpc": ["raft/transport", "testing/simulation/network"],
     "hypothesis": ["testing"],
     "lmdb": ["raft/storage/lmdb", "objects/store"],
     "msgspec": ["objects", "cli/objects", "coordination", "monitoring", "testing"],

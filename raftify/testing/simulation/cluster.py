@@ -357,12 +357,14 @@ class SimulatedCluster(NodeEnvironment[Machine_co]):
 
         def connect(
             address: str,
-            config: Config,  # noqa: ARG001 - required by the client
+            config: Config,
             *,
             cluster_id: str = "",
             to_id: int = 0,
         ) -> SimulatedRemote:
-            return SimulatedRemote(self.network, host, address, cluster_id=cluster_id, to_id=to_id)
+            return SimulatedRemote(
+                self.network, host, address, config, cluster_id=cluster_id, to_id=to_id
+            )
 
         return create_client(
             addresses or [node.address for node in self.nodes.values()],

@@ -268,7 +268,7 @@ class SimulatedNode(Generic[Machine_co]):
         self.machine = cluster.make_machine()
         executors = self._create_threads(process, random)
         transport = SimulatedTransport(
-            cluster.network, self._host, self.address, config, random, self._on_send
+            cluster.network, self._host, self.address, config, random, self._on_send, cluster.logger
         )
         self._runtime = InstrumentedNode(
             self,

@@ -257,9 +257,8 @@ class SimulatedNetwork:
             self.record_lost(source.name, port.name, packet, why)
             return False
         conditions = link.conditions
-        full = link.is_full(loop.now)
-        if full or (conditions.loss and random.random() < conditions.loss):
-            self.record_lost(source.name, port.name, packet, "full" if full else "loss")
+        if why := link.draw_loss(loop.now, data, random):
+            self.record_lost(source.name, port.name, packet, why)
             return True
         copies = 1
         if conditions.duplicate and random.random() < conditions.duplicate:
@@ -355,6 +354,14 @@ class Link:
     def is_full(self, now: float) -> bool:
         """Return True if so much data waits that the link drops new packets."""
         return self.busy_until - now > _MAX_QUEUE_SECONDS
+
+    def draw_loss(self, now: float, packet: bytes, random: Random) -> str:
+        """Return why the link loses `packet`, which is sent now, or an empty string."""
+        if why := self.blocks(packet):
+            return why
+        if self.is_full(now):
+            return "full"
+        return "loss" if self.conditions.loss and random.random() < self.conditions.loss else ""
 
     def delay_for(self, now: float, size: int, random: Random) -> float:
         """Return the transmission time in seconds of a packet of `size` bytes that is sent now."""
@@ -453,9 +460,8 @@ class _Request:
             network.record_lost(source.name, port.name, packet, why)
             self._fail_after(network.draw_timeout(), "no response", sent=sent)
             return
-        full = forward.is_full(network.loop.now)
-        if full or (forward.conditions.loss and network.random.random() < forward.conditions.loss):
-            network.record_lost(source.name, port.name, packet, "full" if full else "loss")
+        if why := forward.draw_loss(network.loop.now, data, network.random):
+            network.record_lost(source.name, port.name, packet, why)
             self._fail_after(network.draw_timeout(), "the connection broke", sent=True)
             return
         self._port = port

@@ -1,6 +1,7 @@
 """Calls over the simulated network: `SimulatedRemote` sends requests, `CallServer` serves them.
 
-Requests and responses are encoded and decoded by the same code as in the gRPC transport.
+Requests and responses are encoded and decoded by the same code as in the gRPC transport. Each
+proposal is a single call. Reads use the real `QueryStream`; see the module `query_stream`.
 """
 
 from __future__ import annotations
@@ -19,14 +20,15 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config
 from raftify.raft.service import Caller
+from raftify.raft.transport.connection.channel import Dialer
 from raftify.raft.transport.interface import (
     Handshake,
     LeaderApi,
     PeerService,
     VerifiedCaller,
 )
-from raftify.raft.transport.outgoing.call_streams import request_fields
-from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode, RpcClient
+from raftify.raft.transport.outgoing.call_streams import QueryStream, request_fields
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.transport.protocol.authorization import authorize, caller_of, check_request
 from raftify.raft.transport.protocol.handshake import caller_metadata, wants_forwarding
 from raftify.raft.transport.protocol.rpcs import RPCS, A, Q, Rpc
@@ -39,6 +41,7 @@ from raftify.testing.simulation.network.network import (
     Port,
     SimulatedNetwork,
 )
+from raftify.testing.simulation.network.query_stream import SimulatedDialer
 from raftify.testing.simulation.trace import describe_result
 
 #: The first byte of a response: it contains either the result or an encoded error.
@@ -50,21 +53,19 @@ _REQUEST = "Request"
 class SimulatedRemote(GrpcRemoteNode):
     """Implements `RemoteNode`: a connection from `source`, a node or a client, to a node."""
 
-    # Each read is a message, so that the network can delay or lose it alone.
-    query = RpcClient.query
-    read_index = RpcClient.read_index
-
     def __init__(
         self,
         network: SimulatedNetwork,
         source: Host,
         address: str,
+        config: Config | None = None,
         *,
         cluster_id: str = "",
         to_id: int = 0,
         cluster_uid: str = "",
         caller: Handshake | None = None,
         forward: bool = True,
+        on_closed: Callable[[GrpcRemoteNode], None] | None = None,
     ) -> None:
         self.address = address
         self._loop = None
@@ -75,11 +76,23 @@ class SimulatedRemote(GrpcRemoteNode):
         self._network = network
         self._source = source
         self._closed = False
+        self._on_closed = on_closed
         self._open: dict[asyncio.Future[Any], None] = {}
+        dialer = cast("Dialer", SimulatedDialer(network, source, address))
+        self._queries = QueryStream(address, config or Config(), dialer, self._metadata)
 
     @property
     def applied_index(self) -> int:
         return self._applied_index
+
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
+        super().bind(cluster_id, cluster_uid, forward=forward, caller=caller)
+        self._queries.metadata = self._metadata
+
+    def _enter_loop(self) -> None:
+        """Do nothing: a simulation has one event loop, and needs no gRPC channel."""
 
     async def close(self) -> None:
         """Close the connection. Pending calls fail. A second call has no effect."""
@@ -91,6 +104,9 @@ class SimulatedRemote(GrpcRemoteNode):
                 )
                 # Mark the exception as retrieved: the caller may have been cancelled.
                 future.exception()
+        await self._queries.close()
+        if self._on_closed is not None:
+            self._on_closed(self)
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         request = pb.ProposeRequest(data=data, timeout_ms=min(int(timeout * 1000) + 1, 0xFFFFFFFF))

@@ -8,6 +8,7 @@ stream, and the sender opens a new one. Only gRPC itself is replaced by `Simulat
 from __future__ import annotations
 
 import asyncio
+import logging
 import zlib
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
@@ -58,6 +59,7 @@ from raftify.testing.simulation.network.network import (
     SimulatedNetwork,
     flip_bit,
 )
+from raftify.testing.simulation.network.query_stream import QueryServer
 from raftify.testing.simulation.network.rpc import CallServer, SimulatedRemote
 
 _BATCH_BYTES: Final = 1 << 18
@@ -83,6 +85,7 @@ class SimulatedTransport(Transport):
         config: Config,
         random: Random,
         on_send: Callable[[Message], None],
+        logger: logging.Logger,
     ) -> None:
         self.address = address
         self.host = host
@@ -90,8 +93,12 @@ class SimulatedTransport(Transport):
         self.config = config
         self.random = random
         self.calls: CallServer
+        self.queries: QueryServer
         self.snapshot_receiver: _SnapshotReceiver
         self._on_send = on_send
+        self._logger = logger
+        # A dict, because it keeps the order of insertion.
+        self._remotes: dict[RemoteNode, None] = {}
         self._service: PeerService | None = None
         self._port: Port | None = None
         self._peer_streams: dict[int, _PeerStream] = {}
@@ -106,6 +113,7 @@ class SimulatedTransport(Transport):
     async def start(self, service: PeerService) -> None:
         self._service = service
         self.calls = CallServer(service, self.config)
+        self.queries = QueryServer(service, self.config, self._logger)
         self.snapshot_receiver = _SnapshotReceiver(service)
         self._snapshots = _SnapshotSender(self)
         self._port = self.network.listen(self.address, self.host, self)
@@ -142,16 +150,20 @@ class SimulatedTransport(Transport):
 
     def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
         own = self.service.handshake(to_id)
-        return SimulatedRemote(
+        remote = SimulatedRemote(
             self.network,
             self.host,
             address,
+            self.config,
             cluster_id=own.cluster_id,
             to_id=to_id,
             cluster_uid=own.cluster_uid,
             caller=own if own.from_id != INVALID_ID else None,
             forward=False,
+            on_closed=lambda closed: self._remotes.pop(closed, None),
         )
+        self._remotes[remote] = None
+        return remote
 
     async def resolve(self, address: str) -> Sequence[str]:
         return self.network.resolve(address)
@@ -162,8 +174,11 @@ class SimulatedTransport(Transport):
         self._peer_streams.clear()
         if self._snapshots is not None:
             await self._snapshots.close()
+        for remote in list(self._remotes):
+            await remote.close()
         if self._service is not None:
             await self.calls.close()
+            await self.queries.close()
         if self._port is not None:
             self.network.close(self._port)
 
