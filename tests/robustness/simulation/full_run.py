@@ -42,6 +42,7 @@ from tests.robustness.simulation.requests import (
     disable_timers,
     replayed_message,
 )
+from tests.robustness.simulation.session_expiry import SessionExpiryNemesis
 from tests.robustness.simulation.watch_client import WatchClient
 
 ALL_FAULTS: tuple[tuple[Fault, ...], ...] = (*DEFAULT_FAULTS, REQUESTS)
@@ -84,7 +85,10 @@ def run_seed(
         lease_reads=True,
     )
     compound_faults = COMPOUND_FAULTS if any(faults) else ()
+    # The sessions expire by jumps of a clock, which are faults, and can invalidate a lease.
+    sessions_expire = any(faults) and Random(f"{seed}/has expiry").random() < 0.6
     if config.lease_reads and config.lease_safe:
+        sessions_expire = False
         faults = lease_safe_faults(faults)
         compound_faults = _LEASE_SAFE_COMPOUND_FAULTS if any(faults) else ()
 
@@ -102,6 +106,7 @@ def run_seed(
             NewLeaderClient(context, "greeter"),
             WatchClient(context, "spectator"),
             *([SessionClient(context, "repeater")] if has_sessions else []),
+            *([SessionExpiryNemesis(context)] if has_sessions and sessions_expire else []),
             CompoundFaultNemesis(context, compound_faults),
             *([SnapshotNemesis(context)] if any(faults) else []),
             *([MembershipNemesis(context)] if membership_changes else []),

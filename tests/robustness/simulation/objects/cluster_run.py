@@ -56,6 +56,7 @@ from tests.robustness.simulation.membership_changes import Change, MembershipNem
 from tests.robustness.simulation.objects.audit import FAILURES, Audit, AuditedExecutor
 from tests.robustness.simulation.objects.depot import DICE, Depot, NewDepot, draw_call
 from tests.robustness.simulation.objects.job_audit import check
+from tests.robustness.simulation.session_expiry import SessionExpiryNemesis
 from tests.support.states import (
     SimulatedClient,
     SimulatedMember,
@@ -312,11 +313,14 @@ def run_seed(
     size = size or Random(f"{seed}/size").choice([1, 2, 3, 3, 3, 3, 5])
     config = draw_run_config(seed, size=size, seconds=seconds)
     config = replace(config, fault_interval=min(config.fault_interval, 1.0))
+    # A test that selects its faults gets no other ones.
+    sessions_expire = faults is ALL_FAULTS and Random(f"{seed}/has expiry").random() < 0.6
 
     def create_actors(context: RunContext) -> list[Actor]:
         context.cluster.observers += [_Programs(context), RemovalChecker(context.is_lost)]
         callers = [_Caller(context, f"caller {i}") for i in range(config.clients)]
-        return [Supervisor(context), _Operator(context), *callers, _FinalAudit(context)]
+        expiry = [SessionExpiryNemesis(context)] if sessions_expire else []
+        return [Supervisor(context), _Operator(context), *callers, *expiry, _FinalAudit(context)]
 
     return run(
         config, _Replicas(), faults=faults, requests=_REQUESTS, actors=create_actors, trace=trace
