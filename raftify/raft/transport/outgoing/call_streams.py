@@ -245,9 +245,13 @@ class ProposalStream:
 
     def _take_batch(self) -> pb.ProposeBatch:
         """Remove the next proposals from the queue and return them as one message."""
-        unsent, batch, limit = self._unsent, pb.ProposeBatch(), max_payload_bytes(self._max_bytes)
+        unsent = self._unsent
+        batch = pb.ProposeBatch()
+        limit = max_payload_bytes(self._max_bytes)
         room = min(_BATCH_BYTES, limit)
-        add, now, id_before = batch.items.add, self._loop.time(), self._last_id
+        add = batch.items.add
+        now = self._loop.time()
+        id_before = self._last_id
         while unsent:
             data, deadline, future, fields = proposal = unsent[0]
             size = len(data)
@@ -326,7 +330,9 @@ class ProposalStream:
         self._sweep = self._loop.call_at(max(deadline, earliest), self._expire)
 
     def _expire(self) -> None:
-        self._sweep, self._sweep_time, now = None, math.inf, self._loop.time()
+        self._sweep = None
+        self._sweep_time = math.inf
+        now = self._loop.time()
         late = [i for i, (_, deadline, _, _) in self._sent.items() if deadline <= now]
         _fail(
             map(self._sent.pop, late),

@@ -55,7 +55,8 @@ async def run_stream(
                 await write(call, await requests.get())
 
     identity = caller_metadata(cluster.cluster_id, 0, cluster.membership.cluster_uid)
-    dialer, kind, reason = Dialer(address, config), None, "it was closed"
+    dialer = Dialer(address, config)
+    kind, reason = None, "it was closed"
     try:
         channel = await dialer.channel(timeout=config.request_timeout)
         call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)(
