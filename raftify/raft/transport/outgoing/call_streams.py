@@ -1,6 +1,28 @@
-"""The client side of the proposal stream and of the query stream to a node.
+"""The caller's side of the proposal stream and of the query stream to one node.
 
-An entry costs far less on a stream than as a unary call. Results arrive in any order.
+A unary gRPC call for each proposal or read would cost far more than the work itself. So a caller
+keeps one stream of each kind open, and one task writes everything that waits as a batch. Each item
+gets an id, because the results arrive in any order. `ProposalStream` carries proposals, and the
+requests for a `Service`. Its subclass `QueryStream` carries reads. This module calls all of these
+items proposals. The stream opens for the first proposal, and again for the first after a failure.
+
+Example: proposals A and B were written with the ids 7 and 8, and C still waits in the queue. The
+result of 8 arrives and resolves the future of B. Then the connection breaks. A fails with
+`OutcomeUnknown`, because the node may have appended it. C fails with `PeerUnreachable`, because it
+was never sent, so its caller can safely try another node. On a `QueryStream`, A also fails with
+`PeerUnreachable`, because a read has no effect.
+
+Each proposal has a deadline, and the node receives the remaining time. One timer for the whole
+stream fails the late proposals: with `DeadlineExceeded` if they were sent, and with
+`PeerUnreachable` if not.
+
+Invariants:
+
+- A proposal is sent at most once. Only the caller decides on a repetition.
+- A proposal that was sent, and whose result was lost, never gets an error that means "no effect".
+- Each future ends at its deadline or shortly after it, also if the node never answers.
+- A new proposal fails with `Overloaded` while the unsent ones exceed `Config.max_send_queue_bytes`.
+  A proposal that is too large for one gRPC message fails alone, with `ProposalTooLarge`.
 """
 
 from __future__ import annotations
@@ -45,12 +67,13 @@ from raftify.raft.transport.protocol.handshake import (
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_from_wire
 
-#: Size of the proposals in one message, unless a single one is larger.
+#: The bytes of proposals in one message. A larger proposal is sent alone.
 _BATCH_BYTES: Final = 1 << 20
+#: The bytes that a proposal needs in a message beside its data, for its id and its timeout.
 _PER_ITEM_BYTES: Final = 32
-#: Memory of a waiting proposal in addition to its data: the proposal object and its future.
+#: The bytes of memory that a waiting proposal needs beside its data, for its tuple and its future.
 _PER_WAITING_BYTES: Final = 512
-#: Minimum seconds between two checks for expired proposals.
+#: Minimum seconds between two checks for expired proposals. Each check reads all proposals.
 _SWEEP_INTERVAL: Final = 0.02
 #: Seconds to wait for results that were in transit when the stream ended.
 _DRAIN_SECONDS: Final = 1.0
@@ -59,8 +82,9 @@ CANCEL_SECONDS: Final = 0.005
 
 _Call = grpc.aio.StreamStreamCall[pb.ProposeBatch, pb.ProposeResults | None]
 #: The data of a proposal, its deadline as a time of the event loop, the future of its result, and
-#: the further fields of a request.
+#: further fields for its `ProposeItem`, if it has any.
 _Proposal = tuple[bytes, float, asyncio.Future[bytes], Mapping[str, Any] | None]
+#: The fields of a request that the sender makes itself, and does not forward for a client.
 _OWN_REQUEST: Final = {"is_request": True}
 
 
@@ -73,15 +97,13 @@ def request_fields(caller: Caller | None) -> Mapping[str, Any]:
 
 
 class ProposalStream:
-    """Sends proposals to the node at `address` and resolves their futures.
+    """Sends proposals to the node at `address` and resolves their futures."""
 
-    The stream is opened for the first proposal, and reopened for the first one after a failure.
-    """
-
+    #: The name of the gRPC method.
     _RPC = "ProposeStream"
-    #: The singular and the plural for error messages.
+    #: The name of one item and of several items, for error messages.
     _ITEM, _ITEMS = "proposal", "proposals"
-    #: The error after the loss of a response.
+    #: The error for an item that was sent, and whose result did not arrive.
     _LOST: type[RaftifyError] = OutcomeUnknown
 
     def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
@@ -89,19 +111,23 @@ class ProposalStream:
         self._address = address
         self._config = config
         self._dialer = dialer
-        #: Of the next stream.
+        #: The gRPC metadata with which the next stream is opened. An open stream is not affected.
         self.metadata = metadata
-        #: See `NodeApi.applied_index`.
+        #: The node's applied index in its latest message of results; see `NodeApi.applied_index`.
         self.applied_index = 0
         #: The size of the largest message that both ends accept. The node sends its limit.
         self._max_bytes = config.max_grpc_message_bytes
+        #: The bytes of the largest proposal by the settings of this end alone.
         self._own_limit = max_payload_bytes(self._max_bytes)
         self._last_id = 0
         self._unsent: deque[_Proposal] = deque()
         self._unsent_bytes = 0
+        #: The proposals that were written and have no result yet, by their id.
         self._sent: dict[int, _Proposal] = {}
+        #: Wakes the task when a proposal enters an empty queue, or when the stream has ended.
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
+        #: The timer that fails expired proposals, and the deadline for which it is set.
         self._sweep: asyncio.TimerHandle | None = None
         self._sweep_time = math.inf
         self._closed = False
@@ -109,7 +135,12 @@ class ProposalStream:
     def propose(
         self, data: bytes, timeout: float, fields: Mapping[str, Any] | None = None
     ) -> asyncio.Future[bytes]:
-        """Return the future result of a proposal or, with `request_fields`, of a request."""
+        """Queue a proposal, and return the future of its result. All errors go to the future.
+
+        Args:
+            timeout: seconds until its deadline.
+            fields: further fields of its `ProposeItem`, for example from `request_fields`.
+        """
         loop, size = self._loop, len(data)
         future: asyncio.Future[bytes] = loop.create_future()
         is_full = self._unsent_bytes > self._config.max_send_queue_bytes
@@ -129,6 +160,7 @@ class ProposalStream:
         return future
 
     def _rejection(self, data: bytes) -> RaftifyError:
+        """Return the error for a proposal that does not enter the queue."""
         if self._closed:
             return PeerUnreachable(f"the connection to {self._address} was closed by this client")
         if len(data) > self._own_limit:
@@ -168,6 +200,7 @@ class ProposalStream:
     # -- the task ---------------------------------------------------------------------------
 
     async def _run(self) -> None:
+        """Open a stream whenever proposals wait and no stream is open."""
         while True:
             await self._wake.wait()
             if not self._unsent:
@@ -178,7 +211,8 @@ class ProposalStream:
             except RaftifyError as error:
                 self._fail_unsent(error)
             except Exception as error:
-                # No proposal may wait for a task that has failed.
+                # A bug ends this task, so nothing would resolve the futures. The next proposal
+                # starts a new task.
                 self._fail_sent(self._LOST(f"sending {self._ITEMS} failed: {error!r}"))
                 self._fail_unsent(PeerUnreachable(f"sending {self._ITEMS} failed: {error!r}"))
                 raise
@@ -193,7 +227,8 @@ class ProposalStream:
         limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
         call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, limit))
         reading: asyncio.Task[None] | None = None
-        # A new stream to a slow node would wait behind all its other calls again.
+        # Wait for the node's acceptance as long as the newest proposal can wait. Giving up earlier
+        # does not help with a slow node: the next stream would wait behind its other calls again.
         patience = self._unsent[-1][1] - self._loop.time() if self._unsent else 0
         try:
             async with asyncio.timeout(max(patience, self._config.request_timeout)):
@@ -205,14 +240,15 @@ class ProposalStream:
                 reading = asyncio.get_running_loop().create_task(
                     self._read(call), name=f"raftify-results-{self._address}"
                 )
-                # A callback on the call itself would be a reference cycle that keeps it open.
+                # Wake `_write` when the stream ends. A callback on the call itself would be a
+                # reference cycle that keeps the connection open.
                 reading.add_done_callback(lambda _: self._wake.set())
                 with suppress(StreamEnded):
                     await self._write(call, reading)
                 # Read the results that have arrived before failing the other proposals.
                 await asyncio.wait((reading,), timeout=_DRAIN_SECONDS)
                 if reading.done():
-                    # Raises only unexpected exceptions.
+                    # `_read` handles the errors of gRPC, so this raises only after a bug.
                     reading.result()
             error = await final_status(call)
         except TimeoutError:
@@ -222,14 +258,15 @@ class ProposalStream:
             if reading is not None:
                 await settle(reading)
             if is_being_cancelled():
-                # `asyncio.run` closes its event loop after this task. gRPC would then report the
-                # end of the call to the next loop, which logs an exception.
+                # `asyncio.run` may close its event loop right after this task. Without this wait,
+                # gRPC would report the end of the call to the next loop, which logs an exception.
                 await asyncio.sleep(CANCEL_SECONDS)
-            # The node may return with other settings.
+            # Forget the limit of the node, because it may restart with other settings.
             self._max_bytes = self._config.max_grpc_message_bytes
         self._on_broken(error)
 
     async def _write(self, call: _Call, reading: asyncio.Task[None]) -> None:
+        """Write batches until the stream ends. `reading` is the task that reads its results."""
         while not (call.done() or reading.done()):
             if self._dialer.is_revoked():
                 reason = f"a certificate of the connection to {self._address} was revoked"
@@ -244,7 +281,11 @@ class ProposalStream:
                 await self._wake.wait()
 
     def _take_batch(self) -> pb.ProposeBatch:
-        """Remove the next proposals from the queue and return them as one message."""
+        """Move the next proposals from the queue to `_sent`, and return them as one message.
+
+        Proposals that have expired or are too large for the node fail here, so the message can be
+        empty.
+        """
         unsent = self._unsent
         batch = pb.ProposeBatch()
         limit = max_payload_bytes(self._max_bytes)
@@ -256,7 +297,7 @@ class ProposalStream:
             data, deadline, future, fields = proposal = unsent[0]
             size = len(data)
             if size > room and self._last_id > id_before:
-                break
+                break  # the batch is full; its first proposal may have any size
             unsent.popleft()
             self._unsent_bytes -= size + _PER_WAITING_BYTES
             if future.done():
@@ -269,6 +310,7 @@ class ProposalStream:
                 room -= size + _PER_ITEM_BYTES
                 self._last_id = request_id = self._last_id + 1
                 self._sent[request_id] = proposal
+                # Round up, because 0 would select the node's default. The field has 32 bits.
                 timeout_ms = min(int((deadline - now) * 1000) + 1, 0xFFFFFFFF)
                 if fields is None:
                     add(request_id=request_id, data=data, timeout_ms=timeout_ms)
@@ -281,7 +323,7 @@ class ProposalStream:
         # `call.read` would drop received results as soon as a write has failed.
         with suppress(grpc.aio.AioRpcError):
             async for results in call:
-                if results is None:
+                if results is None:  # gRPC could not decode the message
                     self._fail_sent(self._LOST(f"the response of {self._address} cannot be read"))
                     call.cancel()
                     return
@@ -289,7 +331,7 @@ class ProposalStream:
                 for result in results.results:
                     proposal = self._sent.pop(result.request_id, None)
                     if proposal is None:
-                        continue
+                        continue  # its deadline has passed
                     future = proposal[2]
                     if future.done():
                         continue
@@ -301,13 +343,17 @@ class ProposalStream:
     # -- failures ---------------------------------------------------------------------------
 
     def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
-        """Fail the proposals that were sent; raise the error for those that were not."""
+        """Fail the sent proposals after the end of the stream.
+
+        Raises:
+            RaftifyError: always. It is the error for the proposals that were not sent.
+        """
         how = describe(error) if error is not None else "the node closed it"
         stream = f"the {self._ITEM} stream to {self._address}"
         self._fail_sent(self._LOST(f"{stream} failed before the response arrived ({how})"))
         typed = typed_error_in(error) if error is not None else None
         if typed is None or isinstance(typed, NodeStopped):
-            # These proposals were not sent, so their outcome is known.
+            # The waiting proposals had no effect, so their callers can try another node.
             raise PeerUnreachable(f"{stream} failed before this {self._ITEM} ({how})")
         raise typed
 
@@ -323,6 +369,7 @@ class ProposalStream:
     # -- deadlines --------------------------------------------------------------------------
 
     def _schedule_sweep(self, deadline: float) -> None:
+        """Set the timer for `deadline`, but at least `_SWEEP_INTERVAL` into the future."""
         if self._sweep is not None:
             self._sweep.cancel()
         self._sweep_time = deadline
@@ -330,6 +377,7 @@ class ProposalStream:
         self._sweep = self._loop.call_at(max(deadline, earliest), self._expire)
 
     def _expire(self) -> None:
+        """Fail the proposals whose deadline has passed, and set the timer for the next one."""
         self._sweep = None
         self._sweep_time = math.inf
         now = self._loop.time()
@@ -357,7 +405,10 @@ class ProposalStream:
 
 
 class QueryStream(ProposalStream):
-    """Sends reads in the same way. A read has no effect, so it can be repeated after a failure."""
+    """Sends queries and requests for a read index to one node, and resolves their futures.
+
+    A read has no effect. So a lost result is `PeerUnreachable`, and the caller can repeat the read.
+    """
 
     _RPC = "QueryStream"
     _ITEM, _ITEMS = "query", "queries"
@@ -365,12 +416,16 @@ class QueryStream(ProposalStream):
 
     def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
         if error is not None and isinstance(typed := typed_error_in(error), NodeStopped):
-            self._fail_sent(typed)  # a client then avoids this node
+            # With this error, a client avoids the stopping node for its next reads.
+            self._fail_sent(typed)
         super()._on_broken(error)
 
 
 def _fail(proposals: Iterable[_Proposal], error: RaftifyError) -> None:
-    # A shared exception would collect the tracebacks of all futures.
+    """Fail each unfinished future with a copy of `error`.
+
+    A shared exception would collect the tracebacks of all callers that await one of the futures.
+    """
     for _, _, future, _ in proposals:
         if not future.done():
             future.set_exception(copy.copy(error))

@@ -1,4 +1,26 @@
-"""Sends messages to one peer: a bounded queue, and a task that keeps one stream open."""
+"""PeerStream: sends the messages of Raft to one peer, on one long-lived gRPC stream.
+
+The Raft loop must never wait for a slow or absent peer, and such a peer must not fill the memory of
+this node. So `send` only puts a message into a bounded `SendQueue`. One task for each peer
+connects, sends the handshake, and then writes the waiting messages in batches. Raft repeats what
+gets lost, so a message may be dropped. The stream then reports the peer as unreachable, and a
+leader stops sending entries ahead to that peer.
+
+Example: the leader queues three appends for node 2 while the previous write is still running. The
+task sends all three in one batch. Then node 2 stops, and the stream ends. `ReconnectPolicy` decides
+how long the task pauses, whether the queue is cleared, and what is logged and reported. When node 2
+returns and connects to this node, `on_contact` shortens the current pause.
+
+The peer checks the handshake that opened the stream. If the handshake of this node changes, for
+example because it has learned the UID of its cluster, the task ends the stream and opens a new one.
+It does the same if a certificate of the connection was revoked.
+
+Invariants:
+
+- Messages are written in the order of `send`, each at most once. A lost batch is not sent again.
+- Messages are written only after the peer has accepted the handshake.
+- The task ends only through `close`. After each failure, also after a bug, it connects again.
+"""
 
 from __future__ import annotations
 
@@ -50,23 +72,26 @@ from raftify.raft.transport.protocol.handshake import (
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import message_size, pack_batch, split
 
-#: The default of `Config.max_send_queue_bytes` allows 4,096 messages.
+#: A `SendQueue` has one place for a message for each so many bytes of its limit. The default of
+#: `Config.max_send_queue_bytes` gives 4,096 places.
 _BYTES_PER_MESSAGE: Final = 16 << 10
 
 
 class SendQueue:
-    """Messages that wait for one peer. `put` never waits. The sender waits for the event `filled`.
+    """The messages that wait for one peer, oldest first. No method waits.
 
     Args:
-        max_bytes: limit for the total size. A single message is accepted regardless of its size.
-            The number of messages is limited in proportion, because small ones need more memory
-            than their size, and old heartbeats only delay the new ones.
+        max_bytes: limit for the total size. An empty queue accepts a message of any size. The
+            number of messages is limited in proportion, because a small message needs more memory
+            than its size, and old heartbeats only delay the new ones.
     """
 
     def __init__(self, max_bytes: int) -> None:
+        #: Set while messages wait. `PeerStream` also sets it to wake its task for other reasons.
         self.filled = asyncio.Event()
         self._max_bytes = max_bytes
         self._max_messages = max_bytes // _BYTES_PER_MESSAGE
+        #: Each message with its size in bytes.
         self._waiting: deque[tuple[Message, int]] = deque()
         self._bytes = 0
 
@@ -87,7 +112,8 @@ class SendQueue:
     def take(self, max_bytes: int) -> list[Message]:
         """Remove and return the next messages, up to `max_bytes` in total.
 
-        A single message is returned regardless of its size.
+        The first message is returned even if it is larger, because it could never be sent
+        otherwise.
         """
         taken: list[Message] = []
         waiting, room = self._waiting, max_bytes
@@ -109,12 +135,15 @@ class SendQueue:
         self.filled.clear()
 
 
-#: The client port has a small window, so each large batch takes a round trip. This size limits the
-#: rate to a distant member. A larger one would block the event loop for longer.
+#: The largest batch of messages, in bytes. The client port of a peer has a small HTTP/2 window, so
+#: each large batch takes a round trip, and this size limits the rate to a distant member. Encoding
+#: a larger batch would block the event loop for longer.
 _BATCH_BYTES: Final = 2 << 20
+#: The pause after a stream that this node has ended on purpose.
 _NO_DELAY: Final = (0.0, 0.0)
 
-#: Status codes that mean that the peer or the network is down. Others are responses of the peer.
+#: The status codes which mean that the peer or the network is down. Any other code is an error
+#: response of a running peer.
 UNREACHABLE_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
 _Call = grpc.aio.StreamUnaryCall[bytes, pb.MessagesClosed | None]
@@ -123,7 +152,11 @@ _Call = grpc.aio.StreamUnaryCall[bytes, pb.MessagesClosed | None]
 class PeerStream:
     """Sends messages to one peer in order, and drops them while the peer is unreachable.
 
-    Create it in the running event loop. `close` stops it.
+    Create it in the running event loop: it connects at once, before there is a message. `close`
+    stops it.
+
+    Args:
+        source: the random source for the pauses between connection attempts.
     """
 
     def __init__(
@@ -138,24 +171,27 @@ class PeerStream:
     ) -> None:
         self.address = address
         self._peer_id = peer_id
+        #: The handshake with which the current or last stream was opened.
         self._handshake = service.handshake(peer_id)
         self._name = node_label(peer_id, self._handshake.to_name, address)
         self._config = config
         self._dialer = Dialer(address, config, name=self._handshake.to_name)
         self._service = service
         self._latencies = service.latencies
-        #: A queued message whose latency is measured, and when it was queued.
+        #: The one waiting message whose time until its write is measured, and when it was queued.
         self._timed: tuple[Message, float] | None = None
         self._source = source
         self._logger = logger
         self._loop = asyncio.get_running_loop()
         self._queue = SendQueue(config.max_send_queue_bytes)
+        #: The size of the largest gRPC message that both ends accept. The peer sends its limit.
         self._max_bytes = config.max_grpc_message_bytes
         self._closing = False
+        #: True if the peer has ever accepted a stream. It selects the wording of the log.
         self._was_connected = False
         self._last_attempt_failed_in_tls = False
         self._policy = ReconnectPolicy()
-        #: Set when the peer has connected to this node.
+        #: Set if the peer has connected to this node since the last attempt began.
         self._contacted = asyncio.Event()
         self._too_large_logged_at: float | None = None
         self._task = self._loop.create_task(self._run(), name=f"raftify-peer-{peer_id}")
@@ -163,7 +199,10 @@ class PeerStream:
     # -- called by the transport ------------------------------------------------------------
 
     def send(self, message: Message) -> None:
-        """Queue `message`. If the queue is full, drop it and report the peer as unreachable."""
+        """Queue `message`, or drop it and report the peer as unreachable.
+
+        A message is dropped if the queue is full, if it is too large, or after `close`.
+        """
         size = message_size(message)
         if size > max_reassembled_bytes(self._config):
             self._on_too_large(message, size)
@@ -174,11 +213,14 @@ class PeerStream:
             self._timed = (message, self._loop.time())
 
     def on_contact(self) -> None:
-        """Try to connect now instead of later: the peer has just connected to this node."""
+        """Shorten the pause before the next attempt: the peer has just connected to this node."""
         self._contacted.set()
 
     async def close(self, *, grace: float) -> None:
-        """Send the queued messages for at most `grace` seconds, then stop."""
+        """Send the queued messages for at most `grace` seconds, then stop.
+
+        If the connection is known to be lost, the call does not wait.
+        """
         self._closing = True
         self._queue.filled.set()
         if self._policy.is_connected and grace > 0:
@@ -188,10 +230,13 @@ class PeerStream:
     # -- the task ---------------------------------------------------------------------------
 
     async def _run(self) -> None:
+        """Connect, send and pause, again and again until `close`."""
         name = self._handshake.to_name
         try:
             while not self._closing:
                 self._contacted.clear()
+                # With TLS, the dialer checks the machine name of the peer. A joining node learns
+                # that name late, and then needs a new dialer.
                 if name != (known := self._service.handshake(self._peer_id).to_name):
                     await self._dialer.close()
                     name, self._dialer = known, Dialer(self.address, self._config, name=known)
@@ -207,7 +252,7 @@ class PeerStream:
             await self._dialer.close()
 
     async def _pause(self, shortest: float, longest: float) -> None:
-        """Wait for a random time. It is `shortest` if the peer connects to this node."""
+        """Wait for a random time, but only for `shortest` if the peer connects to this node."""
         delay = self._source.uniform(shortest, longest)
         await asyncio.sleep(shortest)
         with suppress(TimeoutError):
@@ -215,14 +260,15 @@ class PeerStream:
                 await self._contacted.wait()
 
     async def _connect_and_send(self) -> Pause:
-        """Connect, and run one stream; return the range of the delay before the next one."""
+        """Connect, and run one stream; return the pause before the next attempt."""
         is_repeated, self._last_attempt_failed_in_tls = self._last_attempt_failed_in_tls, False
         try:
             await self._dialer.renew_certificates()
             stub = await self._dialer.stub(timeout=self._config.request_timeout)
         except TransportError as error:
             self._last_attempt_failed_in_tls = is_tls_failure(error)
-            # A node that stops also closes a connection during the handshake, but only once.
+            # A peer that refuses our certificate only closes the connection during the handshake.
+            # A stopping peer can do the same, but only once. So the second time is a TLS failure.
             if isinstance(error, CertificateRejected) or (is_repeated and is_tls_failure(error)):
                 return self._on_tls_failure(error)
             return self._on_connection_lost(str(error))
@@ -230,8 +276,9 @@ class PeerStream:
         return await self._run_stream(stub.Messages(metadata=peer_metadata(self._handshake)))
 
     async def _run_stream(self, call: _Call) -> Pause:
-        """Run one stream until it ends; return the range of the delay before the next one."""
-        # A callback on the call itself would be a reference cycle that keeps the connection open.
+        """Run one stream until it ends; return the pause before the next attempt."""
+        # This task wakes `_send_batches` when the call ends. A callback on the call itself would be
+        # a reference cycle that keeps the connection open.
         ending = self._loop.create_task(final_status(call), name=f"raftify-end-{self._peer_id}")
         ending.add_done_callback(lambda _: self._queue.filled.set())
         try:
@@ -239,12 +286,13 @@ class PeerStream:
                 self._on_connected()
                 await self._send_batches(call)
                 if (self._closing or self._needs_new_handshake()) and not call.done():
+                    # End the stream in order, so that the peer receives all written batches.
                     await finish_writing(call)
                     async with asyncio.timeout(self._config.request_timeout):
                         await asyncio.shield(ending)
             error = await ending
         except StreamEnded:
-            # The batch is lost. Raft sends it again.
+            # The batch that was being written is lost. Raft repeats what the peer still needs.
             error = await ending
         except TimeoutError:
             call.cancel()
@@ -255,6 +303,7 @@ class PeerStream:
         return self._on_end(error)
 
     async def _accepted(self, call: _Call) -> bool:
+        """Wait for the answer to the handshake; return True if the peer has accepted it."""
         async with asyncio.timeout(self._config.request_timeout):
             answer = await call.initial_metadata()
         if not is_accepted(answer):
@@ -263,17 +312,20 @@ class PeerStream:
         return True
 
     async def _send_batches(self, call: _Call) -> None:
+        """Write batches until the call ends, the handshake is outdated, or `close` is complete."""
         queue = self._queue
         message_bytes = max_payload_bytes(self._max_bytes)
         batch_bytes = min(_BATCH_BYTES, message_bytes)
         while True:
             if not queue and not self._closing and not call.done():
-                # The end of the call and `close` also set the event.
+                # The event can be set although no message waits: the end of an earlier call sets
+                # it, too.
                 queue.filled.clear()
                 await queue.filled.wait()
             if call.done() or self._needs_new_handshake() or (self._closing and not queue):
                 return
             if batch := queue.take(batch_bytes):
+                # The measurement also ends at an empty queue: its message may have been dropped.
                 start = None
                 if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
                     start, self._timed = timed[1], None
@@ -283,18 +335,22 @@ class PeerStream:
                     self._latencies.send.observe_since(start)
 
     def _needs_new_handshake(self) -> bool:
-        # A joining node learns the cluster uid and the store ids during the stream.
-        # After the feature level was raised, a peer of an older release must reject this node.
+        """Return True if the stream must be opened again, so that both ends repeat their checks.
+
+        A joining node learns the cluster UID and the store ids while its stream is open. After the
+        feature level was raised, a peer of an older release must reject this node. A revoked
+        certificate also ends the stream.
+        """
         current = self._service.handshake(self._peer_id)
         if current is not self._handshake and current != self._handshake:
             return True
-        self._handshake = current  # the next comparison of the objects is faster
+        self._handshake = current  # an equal object: the next check needs only `is`
         return self._dialer.is_revoked()
 
     # -- events -----------------------------------------------------------------------------
 
     def _on_too_large(self, message: Message, size: int) -> None:
-        # Raft retries the message forever.
+        """Log a message that can never be sent. Raft repeats it, so log only once a minute."""
         now = self._loop.time()
         if self._too_large_logged_at is None or now > self._too_large_logged_at + REPEAT_INTERVAL:
             self._too_large_logged_at = now
@@ -309,6 +365,7 @@ class PeerStream:
             )
 
     def _on_dropped(self) -> None:
+        """Report a message that `send` has dropped."""
         if self._policy.may_report_unreachable(self._loop.time()):
             self._service.report_unreachable(self._peer_id, is_connected=self._policy.is_connected)
 

@@ -1,4 +1,27 @@
-"""The caller's side of the RPCs: a remote node as a `NodeApi`, over gRPC or another connection."""
+"""The caller's side of the RPCs: a node on another machine, with the methods of `NodeApi`.
+
+Clients, joining nodes and members that forward calls all use a remote node as they would use the
+local one. Two classes share this work:
+
+- `RpcClient` converts the arguments of each method to a protobuf request, and the response back.
+  It does no I/O, so the simulation uses it, too.
+- `GrpcRemoteNode` sends the requests over one gRPC channel, which connects on first use. Its
+  metadata names the intended cluster and node, so that a wrong node rejects the call.
+
+Frequent calls travel on the streams of `call_streams`: proposals, requests for a `Service`,
+queries, and the read index for a member. All other methods are unary calls.
+
+Example: `change_config` sends a `ChangeConfigRequest`. If no connection can be made, it raises
+`PeerUnreachable`, and the caller knows that nothing has changed. If the connection breaks during
+the call, it raises `OutcomeUnknown`, because the node may have proposed the change. For
+`get_peers`, which changes nothing, both cases raise `PeerUnreachable`.
+
+Invariants:
+
+- Each method sends its request at most once, and to this one node. Repetitions and the search for
+  the leader are the work of the caller.
+- A `GrpcRemoteNode` is used by one running event loop at a time, and not in a forked process.
+"""
 
 from __future__ import annotations
 
@@ -55,7 +78,8 @@ from raftify.raft.wire.records import (
 )
 from raftify.raft.wire.report import NodeReport, decode_report
 
-#: Limits for the response to Discover, because any caller can make a node ask its address.
+#: Limits for the response to Discover, in bytes and in nodes. The response is not trusted: any
+#: caller can name an address, and this node then sends Discover to that address.
 _MAX_ANSWER_BYTES: Final = 2 << 20
 _MAX_ANSWER_NODES: Final = 2048
 
@@ -75,8 +99,9 @@ class RpcClient(ABC):
         """
 
     async def _call(self, rpc: Rpc[Q, A], request: Q, *, timeout: float) -> A:
+        """Like `_send`, but also write `timeout` into the request, if it has a field for it."""
         if hasattr(request, "timeout_ms"):
-            # 0 would select the node's default.
+            # At least 1, because 0 would select the node's default. The field has 32 bits.
             request.timeout_ms = max(1, min(int(timeout * 1000), 0xFFFFFFFF))
         return await self._send(rpc, request, timeout)
 
@@ -223,8 +248,16 @@ class RpcClient(ABC):
 class GrpcRemoteNode(RpcClient):
     """A connection to a node over one gRPC channel. Proposals and reads use streams.
 
-    It can be used in one event loop after the other, for example in several calls of `asyncio.run`,
-    and connects again in each.
+    One event loop after the other can use the object, for example in several calls of
+    `asyncio.run`. It connects again in each loop.
+
+    Args:
+        cluster_id, cluster_uid, to_id: the cluster and the node that the calls are for. The
+            receiver does not check a value that is empty or 0.
+        name: with TLS, the machine name that the certificate of the node must have.
+        caller: the handshake of the calling node; None for a client.
+        forward: see `RemoteNode.bind`.
+        on_closed: is called at the end of `close`. A node's transport passes it, a client does not.
     """
 
     def __init__(
@@ -275,12 +308,13 @@ class GrpcRemoteNode(RpcClient):
         if self._on_closed is not None:
             self._on_closed(self)
         else:
-            # The event loop of a client often ends now. gRPC would report late completions to the
-            # next loop, which logs an exception. It offers no event to wait for.
+            # A client often ends its event loop right after `close`. gRPC would then report the end
+            # of the cancelled calls to the next loop, which logs an exception. gRPC has no event
+            # for the end of these calls, so wait for a fixed time.
             await asyncio.sleep(CANCEL_SECONDS)
 
     def _enter_loop(self) -> None:
-        """Connect again if the event loop has changed.
+        """Create the dialer and the streams at the first call in each event loop.
 
         Raises:
             ConfigError: the other event loop still runs, or this process was forked.
@@ -318,7 +352,9 @@ class GrpcRemoteNode(RpcClient):
         return self._queries.propose(data, timeout, fields)
 
     async def read_index(self, *, timeout: float) -> int:
-        if self._caller is None:  # a client tests a node with it, so it must not wait for queries
+        if self._caller is None:
+            # A client uses this call to test whether a node responds. On the stream, the call
+            # could wait behind slow queries.
             return await super().read_index(timeout=timeout)
         self._enter_loop()
         result = await self._queries.propose(b"", timeout, {"is_read_index": True})
@@ -333,7 +369,8 @@ class GrpcRemoteNode(RpcClient):
         remaining = deadline.remaining()
         failure: RaftifyError
         kind: type[RaftifyError]
-        # The exception must not refer to the call, which would keep the connection open.
+        # `failure` is raised after the `except` blocks. Inside them it would refer to the error of
+        # gRPC, and so to the call, which would keep the connection open.
         try:
             async with call_timeout(remaining) as seconds:
                 answer: A | None = await getattr(stub, rpc.name)(
@@ -344,10 +381,11 @@ class GrpcRemoteNode(RpcClient):
         except asyncio.CancelledError as error:
             if is_being_cancelled():
                 raise error.with_traceback(None) from None
+            # Only the call was cancelled, not this task: `close` has closed the channel.
             kind = OutcomeUnknown if rpc.is_mutation else PeerUnreachable
             failure = kind(f"the connection to {self.address} was closed by this program")
         else:
-            if answer is not None:
+            if answer is not None:  # gRPC returns None for a response that it cannot decode
                 return answer
             kind = OutcomeUnknown if rpc.is_mutation else MalformedMessage
             failure = kind(f"the response of {self.address} cannot be read")

@@ -1,4 +1,10 @@
-"""The client side of a bidirectional stream to one of a node's further services."""
+"""The client side of a bidirectional stream to a further gRPC service of a node.
+
+A program can add gRPC methods to the port of its node (`Raft.services`). The watches of the
+coordination service use such a method. `run_stream` connects with the TLS settings and the cluster
+identity of an ordinary client, and exchanges messages as bytes. It does not reconnect: the caller
+knows where its stream must continue.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +23,7 @@ from raftify.raft.transport.connection.channel import Dialer
 from raftify.raft.transport.connection.rpc_errors import StreamEnded, describe, write
 from raftify.raft.transport.protocol.handshake import caller_metadata
 
+#: The status codes that mean a refusal by the node. Any other code becomes `PeerUnreachable`.
 _ERRORS = {
     grpc.StatusCode.UNIMPLEMENTED: PeerRejected,
     grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
@@ -39,6 +46,8 @@ async def run_stream(
 
     Args:
         method: "/package.Service/Method".
+        requests: the encoded messages to send. The caller can add messages at any time.
+        on_response: is called with each encoded message of the node.
         cluster: from `RaftServiceClient.get_cluster_view`. A node of another cluster refuses the
             stream.
         metadata: further gRPC metadata of the call.

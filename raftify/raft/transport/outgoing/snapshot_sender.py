@@ -1,4 +1,28 @@
-"""Sends snapshots. Each snapshot uses its own channel, so that it does not delay heartbeats."""
+"""Sends snapshots to the peers that need entries which the log no longer has.
+
+A snapshot can have gigabytes, and on the stream of messages it would delay the heartbeats. So each
+transfer has a separate connection. It sends the SNAPSHOT message of Raft as a header, and then the
+snapshot's file in chunks, each with its offset and a checksum. A thread reads the file.
+
+The leader sends no entries to a peer while a snapshot for that peer is pending. So the result of a
+transfer must be reported to the node, or the peer could wait forever. `SnapshotQueue` orders the
+transfers and reports their results, also in the simulation. `SnapshotSender` adds the gRPC call.
+
+Example: snapshot 100 is on its way to node 3, and Raft asks for snapshot 150, then for 200. Only
+200 waits. The transfer of 100 fails, the failure is reported, and after a pause of about half a
+second the transfer of 200 begins. A transfer to node 2 can run at the same time.
+
+A transfer fails after `Config.snapshot_timeout`, or if the receiver accepts nothing for 15 s. It
+is cancelled if the peer is removed or gets another address. If this node's own file cannot be read,
+the sender also reports the snapshot as damaged.
+
+Invariants:
+
+- For each peer, at most one snapshot is being sent, and at most one waits.
+- Until `close`, a report follows each `enqueue`. Snapshots that replace or repeat each other can
+  share one report.
+- A failed transfer is not repeated here. Raft asks again if the peer still needs a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -45,20 +69,21 @@ from raftify.raft.transport.protocol.handshake import (
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import first_chunk
 
-#: Range of the random delay after a failed transfer to a peer, in seconds.
+#: The shortest and the longest pause after a failed transfer to a peer, in seconds. Raft asks again
+#: at once, so without a pause a peer with a full disk would get one attempt after the other.
 _PAUSE_AFTER_FAILURE: Final = (0.3, 0.6)
 
 
 class SnapshotQueue(ABC):
     """Sends one snapshot at a time to each peer, and to several peers concurrently.
 
-    The subclass transfers the data. The result of each snapshot is reported until `close` is
-    called.
+    A subclass transfers the data, and passes the results to the node.
     """
 
     def __init__(self, source: Random) -> None:
         self._source = source
         self.addresses: Mapping[int, str] = {}
+        #: By the id of the peer: the waiting snapshot, the one being sent, and the sending task.
         self._queued: dict[int, Message] = {}
         self._sending: dict[int, Message] = {}
         self._tasks: dict[int, asyncio.Task[None]] = {}
@@ -80,7 +105,7 @@ class SnapshotQueue(ABC):
         self.addresses = dict(addresses)
 
     def enqueue(self, message: Message) -> None:
-        """Send a MsgSnapshot. It replaces a waiting snapshot for the same peer.
+        """Queue a SNAPSHOT message. It replaces a waiting snapshot for the same peer.
 
         If the same snapshot is already being sent, the call has no effect.
         """
@@ -105,6 +130,7 @@ class SnapshotQueue(ABC):
         await settle(*self._tasks.values())
 
     async def _send_queued(self, peer_id: int) -> None:
+        """Send snapshots to one peer until none waits."""
         while (message := self._queued.pop(peer_id, None)) is not None:
             self._sending[peer_id] = message
             success = await self._send(peer_id, message)
@@ -114,6 +140,11 @@ class SnapshotQueue(ABC):
                 await asyncio.sleep(self._source.uniform(*_PAUSE_AFTER_FAILURE))
 
     def _on_done(self, peer_id: int) -> None:
+        """Handle the snapshots that the task of a peer has left, usually after its cancellation.
+
+        A waiting snapshot goes to the current address of the peer. Otherwise the node gets a
+        report of failure.
+        """
         self._tasks.pop(peer_id, None)
         waiting = self._queued.pop(peer_id, None)
         interrupted = self._sending.pop(peer_id, None)
@@ -129,7 +160,7 @@ def _same(known: Message | None, message: Message) -> bool:
     return known is not None and (known.term, known.snapshot) == (message.term, message.snapshot)
 
 
-#: Seconds without progress after which a transfer is aborted.
+#: Seconds in which the receiver must accept the connection, the call or a chunk.
 _PROGRESS_TIMEOUT: Final = 15.0
 #: Minimum seconds between two warnings about one peer.
 _WARNING_INTERVAL: Final = 30.0
@@ -152,6 +183,7 @@ class SnapshotSender(SnapshotQueue):
         self._config = config
         self._service = service
         self._logger = logger
+        #: For each peer, the time from which a failed transfer is logged as a warning again.
         self._next_warning: dict[int, float] = {}
 
     def _report(self, peer_id: int, *, success: bool) -> None:
@@ -178,7 +210,8 @@ class SnapshotSender(SnapshotQueue):
             self._next_warning.pop(peer_id, None)
             self._logger.info("sent snapshot %d to %s (%d bytes)", index, peer, size)
             return True
-        # Raft repeats the transfer twice a second, for example while the receiver's disk is full.
+        # A transfer can fail twice a second, for example while the receiver's disk is full. So
+        # most failures are logged only at the level DEBUG.
         now, level = asyncio.get_running_loop().time(), logging.DEBUG
         if now >= self._next_warning.get(peer_id, now):
             self._next_warning[peer_id], level = now + _WARNING_INTERVAL, logging.WARNING
@@ -186,6 +219,7 @@ class SnapshotSender(SnapshotQueue):
         return False
 
     async def _transfer(self, peer_id: int, message: Message, snapshot: Snapshot) -> int:
+        """Open the file and a connection, and send the snapshot; return its size in bytes."""
         async with AsyncExitStack() as stack:
             file = await self._open(snapshot)
             if file is not None:
@@ -196,7 +230,8 @@ class SnapshotSender(SnapshotQueue):
             stub = await dialer.stub(timeout=_PROGRESS_TIMEOUT)
             call: _Call = stub.InstallSnapshot(
                 metadata=peer_metadata(handshake),
-                # See `call_timeout`. Each step of the transfer has a timeout, too.
+                # gRPC computes its deadline from the wall clock, which a test of the program may
+                # have replaced (see `call_timeout`). The timeout in `_send` applies in any case.
                 timeout=None if is_wall_clock_replaced() else self._config.snapshot_timeout,
             )
             stack.callback(call.cancel)
@@ -211,6 +246,7 @@ class SnapshotSender(SnapshotQueue):
                 raise typed_error_in(status) or PeerUnreachable(describe(status)) from None
 
     async def _open(self, snapshot: Snapshot) -> _SharedFile | None:
+        """Open the file of `snapshot` on a thread. Return None if the snapshot has no file."""
         opening = asyncio.ensure_future(asyncio.to_thread(self._service.open_snapshot, snapshot))
         try:
             file = await asyncio.shield(opening)
@@ -232,7 +268,8 @@ class SnapshotSender(SnapshotQueue):
     async def _stream(self, call: _Call, message: Message, file: _SharedFile | None) -> int:
         """Send the header and the chunks; return the number of bytes that the receiver has.
 
-        Two chunks are in memory at a time: the current one, and gRPC's copy of it.
+        The next chunk is read only after gRPC has taken the previous one, so a slow receiver does
+        not fill the memory of this node.
         """
         async with _progress_timeout("accept the snapshot"):
             answer = await call.initial_metadata()
@@ -264,7 +301,7 @@ async def _write(call: _Call, chunk: pb.SnapshotChunk) -> None:
 
 @asynccontextmanager
 async def _progress_timeout(what: str) -> AsyncIterator[None]:
-    """Raise TransportError if the block takes too long."""
+    """Raise TransportError if the block exceeds `_PROGRESS_TIMEOUT`. `what` names the step."""
     try:
         async with asyncio.timeout(_PROGRESS_TIMEOUT):
             yield
@@ -275,6 +312,7 @@ async def _progress_timeout(what: str) -> AsyncIterator[None]:
 
 
 def _close_opened(opening: asyncio.Future[BinaryIO | None]) -> None:
+    """Close a file that a thread has opened after its transfer was cancelled."""
     if not opening.cancelled() and opening.exception() is None:
         file = opening.result()
         if file is not None:
@@ -284,7 +322,8 @@ def _close_opened(opening: asyncio.Future[BinaryIO | None]) -> None:
 class _Unreadable(Exception):
     """This node's snapshot file is damaged.
 
-    StorageCorrupted cannot be used for this: the receiver returns it if its own disk is damaged.
+    StorageCorrupted would be ambiguous here: the receiver returns that error if its disk is
+    damaged, and this node must not then report its intact snapshot as damaged.
     """
 
     def __init__(self, reason: Exception) -> None:
@@ -314,7 +353,7 @@ class _SharedFile:
 
     def close_soon(self) -> None:
         """Close the file after a read in progress, without waiting for it."""
-        # asyncio's thread pool may be full, or shut down together with the loop.
+        # A new thread, because asyncio's thread pool may be full or already shut down.
         threading.Thread(target=self._close, name="raftify-snapshot-close", daemon=True).start()
 
     def _close(self) -> None:
