@@ -13,6 +13,8 @@ from random import Random
 import pytest
 
 from raftify.errors import Rejected
+from raftify.raft.transport.incoming.query_server import QuerySession
+from raftify.raft.wire.raft_service_pb2 import ProposeItem
 from raftify.testing.fault_injection import RunContext, RunReport
 from raftify.testing.fault_injection.context import NotPossible, draw_run_config
 from raftify.testing.fault_injection.runner import summary
@@ -40,6 +42,27 @@ def test_short_run_passes(seed: int) -> None:
     report = short_run(seed)
     assert report.operations["ok"]
     assert not report.inconclusive
+
+
+def test_short_runs_repeat_a_request_after_its_session_has_expired() -> None:
+    """A caller gets SessionExpired only for a repetition. A first attempt opens a new session."""
+    assert any(short_run(seed).operations["SessionExpired"] for seed in range(20))
+
+
+def test_a_short_run_sends_each_kind_of_read_on_the_query_stream(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    kinds: set[str] = set()
+    begin = QuerySession._begin
+
+    def record(session: QuerySession, item: ProposeItem, data: bytes, timeout: float) -> object:
+        is_local = item.stale or item.local
+        kinds.add("read index" if item.is_read_index else "local" if is_local else "query")
+        return begin(session, item, data, timeout)
+
+    monkeypatch.setattr(QuerySession, "_begin", record)
+    run_seed("short 0", size=3, seconds=8)
+    assert kinds == {"read index", "local", "query"}
 
 
 def test_seeds_cover_all_configurations() -> None:

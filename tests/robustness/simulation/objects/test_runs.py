@@ -28,6 +28,12 @@ def test_a_cluster_run_passes(seed: int) -> None:
     assert run_seed(f"short {seed}", seconds=6, size=3).observations["transactions"]
 
 
+def test_cluster_runs_repeat_a_command_after_its_session_has_expired() -> None:
+    """A caller gets SessionExpired only for a repetition. A first attempt opens a new session."""
+    reports = (run_seed(seed, seconds=6, size=1) for seed in range(10))
+    assert any(report.operations["SessionExpired"] for report in reports)
+
+
 def test_a_cluster_run_is_repeatable_and_reaches_the_rare_cases() -> None:
     first, second = (run_seed(0, seconds=3, size=1, faults=[[refused_appends] * 9]) for _ in "12")
     assert first.digest == second.digest

@@ -1,0 +1,125 @@
+"""The simulated transport reconnects by the real rules, and runs the real stream of queries."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from raftify.errors import NodeStopped, Overloaded, PeerUnreachable
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode, Trace, simulate
+from raftify.testing.simulation.network.network import Host, LinkConditions
+from raftify.testing.simulation.network.rpc import SimulatedRemote
+from raftify.testing.simulation.trace import Sent
+from tests.support.machines import Tally
+from tests.support.simulation import simulated
+
+
+class Echo(Tally):
+    async def query(self, data: bytes) -> bytes:
+        if data == b"slow":
+            await asyncio.sleep(30)
+        return data
+
+
+def connect(cluster: SimulatedCluster, node: SimulatedNode) -> SimulatedRemote:
+    cluster.network.register_host("reader")
+    return SimulatedRemote(cluster.network, Host("reader", None), node.address)
+
+
+def query(remote: SimulatedRemote, data: bytes) -> asyncio.Future[bytes]:
+    return asyncio.ensure_future(remote.query(data, timeout=60))
+
+
+def test_concurrent_queries_share_one_message() -> None:
+    async def scenario(cluster: SimulatedCluster[Echo]) -> None:
+        await cluster.start(1)
+        remote, queries = connect(cluster, await cluster.leader()), [b"a", b"b", b"c"]
+        assert await asyncio.gather(*(query(remote, data) for data in queries)) == queries
+
+    trace = simulate(scenario, machine=Echo, seed=0, trace=Trace()).trace
+    sent = [each.what for each in trace if isinstance(each, Sent) and each.source == "reader"]
+    assert sent == ["open QueryStream", "QueryStream +3"]
+
+
+@simulated(1, machine=Echo)
+async def test_a_lost_message_fails_all_reads_of_the_stream(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    remote = connect(cluster, leader)
+    slow = query(remote, b"slow")
+    await asyncio.sleep(0.1)
+    cluster.network.set_link("reader", leader.name, LinkConditions(loss=1))
+    lost = query(remote, b"lost")
+    await asyncio.sleep(0.1)
+    cluster.network.heal()
+    errors = await asyncio.gather(slow, lost, query(remote, b"behind"), return_exceptions=True)
+    assert [type(error) for error in errors] == [PeerUnreachable] * 3
+    assert await query(remote, b"new") == b"new"
+
+
+@pytest.mark.parametrize(("crash", "error"), [(True, PeerUnreachable), (False, NodeStopped)])
+@simulated(1, machine=Echo)
+async def test_the_stream_ends_with_its_node(
+    cluster: SimulatedCluster, crash: bool, error: type[Exception]
+) -> None:
+    leader = await cluster.leader()
+    remote = connect(cluster, leader)
+    slow = query(remote, b"slow")
+    await asyncio.sleep(0.1)
+    if crash:
+        leader.crash()
+    else:
+        await leader.stop()
+    with pytest.raises(error):
+        await slow
+    leader.start()
+    await cluster.leader()
+    assert await query(remote, b"new") == b"new"
+
+
+@simulated(1, machine=Echo, max_pending_requests=8)
+async def test_the_limit_for_the_queries_of_one_caller_applies(cluster: SimulatedCluster) -> None:
+    remote = connect(cluster, await cluster.leader())
+    reads = [query(remote, b"a") for _ in range(5)]
+    results = await asyncio.gather(*reads, return_exceptions=True)
+    assert [type(result) for result in results] == [bytes] * 4 + [Overloaded]
+
+
+def connection_attempts(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """Return a list that receives the time of each further attempt of node 1 to open a stream."""
+    times: list[float] = []
+    request = cluster.network.request
+
+    def record(source: Host, target: str, data: bytes, what: str, *rest: Any) -> object:
+        if (source.name, what) == (cluster.nodes[1].name, "connect"):
+            times.append(cluster.now)
+        return request(source, target, data, what, *rest)
+
+    monkeypatch.setattr(cluster.network, "request", record)
+    return times
+
+
+@simulated(2)
+async def test_the_pause_between_connection_attempts_grows(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = connection_attempts(cluster, monkeypatch)
+    cluster.nodes[2].crash()
+    await asyncio.sleep(20)
+    assert 0.4 < max(later - earlier for earlier, later in pairwise(attempts)) < 0.52
+
+
+@simulated(2)
+async def test_a_peer_that_returns_is_reached_after_the_shortest_pause(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attempts = connection_attempts(cluster, monkeypatch)
+    for _ in range(10):
+        cluster.nodes[2].crash()
+        await asyncio.sleep(2)
+        attempts.clear()
+        cluster.nodes[2].start()
+        await asyncio.sleep(0.1)
+        assert attempts
