@@ -408,7 +408,11 @@ class PeerService(Protocol):
         """
 
     def report_rejected(self, node_id: int, error: RaftifyError) -> None:
-        """A peer rejected this node's handshake with `error`, a PeerRejected."""
+        """Report that a peer has rejected this node's handshake with `error`.
+
+        Report each rejection, also an unchanged one: the node ignores a rejection whose proof it
+        cannot verify yet.
+        """
         ...
 
     def report_snapshot(self, node_id: int, *, success: bool) -> None:

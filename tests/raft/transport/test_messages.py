@@ -346,7 +346,7 @@ class TestRejections:
         assert isinstance(one.node.rejections[0][1], NodeRemoved)
         assert [m.index for m in two.node.received] == [1]
 
-    async def test_a_rejection_is_reported_once_and_the_connection_is_retried(
+    async def test_each_rejection_is_reported_and_the_connection_is_retried(
         self, machines: Machines, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         one, two = await machines.start(1), await machines.start(2)
@@ -366,25 +366,7 @@ class TestRejections:
             one.transport.send([message(2, 1, 1)])
             async with asyncio.timeout(PATIENCE):
                 await asyncio.sleep(0.01)
-        assert len(one.node.rejections) == 1
-
-    async def test_a_confirmed_removal_is_reported_again(
-        self, machines: Machines, monkeypatch: pytest.MonkeyPatch
-    ) -> None:
-        """The text is the same, but the removed node may stop only after the confirmation."""
-        one, two = await machines.start(1), await machines.start(2)
-        is_confirmed = False
-
-        def reject(_handshake: Handshake) -> None:
-            raise NodeRemoved("removed", acked_by_quorum=is_confirmed)
-
-        monkeypatch.setattr(two.node, "check_handshake", reject)
-        one.knows(two)
-        await one.node.until(lambda: one.node.rejections)
-        is_confirmed = True
-        await one.node.until(lambda: len(one.node.rejections) == 2)
-        errors = [error for _, error in one.node.rejections]
-        assert [isinstance(e, NodeRemoved) and e.acked_by_quorum for e in errors] == [False, True]
+        assert len(one.node.rejections) == 2
 
     async def test_messages_with_another_sender(self, machines: Machines) -> None:
         one, two = await machines.start(1), await machines.start(2)

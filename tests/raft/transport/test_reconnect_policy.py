@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from raftify.errors import NodeRemoved, PeerRejected, PermissionDenied
+from raftify.errors import PeerRejected, PermissionDenied
 from raftify.raft.transport.outgoing.reconnect_policy import Reaction, ReconnectPolicy
 
 SHORT, LONG = (0.05, 0.2), (0.8, 1.2)
@@ -61,14 +61,13 @@ def test_a_tls_failure_clears_the_queue_and_gets_the_long_pause() -> None:
 
 Report = Callable[[ReconnectPolicy, str, float], bool]
 REPORTS: dict[str, Report] = {
-    "rejection": lambda p, text, now: p.on_refused(PeerRejected(text), now).rejection is not None,
     "TLS failure": lambda policy, text, now: policy.on_tls_failure(text, now).log,
     "stream error": lambda policy, text, now: policy.on_stream_error(text, now).log,
 }
 
 
 @pytest.mark.parametrize("kind", REPORTS)
-def test_an_unchanged_error_is_reported_once_a_minute(kind: str) -> None:
+def test_an_unchanged_error_is_logged_once_a_minute(kind: str) -> None:
     policy = ReconnectPolicy()
     events = [("a", 0), ("a", 1), ("a", 60), ("a", 61), ("b", 62), ("b", 63)]
     reported = [REPORTS[kind](policy, text, now) for text, now in events]
@@ -83,16 +82,15 @@ def test_an_accepted_stream_ends_the_repetition_except_of_stream_errors(kind: st
     assert REPORTS[kind](policy, "a", 1) == (kind != "stream error")
 
 
-def test_a_removal_is_reported_again_when_a_quorum_has_confirmed_it() -> None:
-    policy, confirmed = ReconnectPolicy(), NodeRemoved("removed", acked_by_quorum=True)
-    policy.on_refused(NodeRemoved("removed"), 0)
-    assert policy.on_refused(confirmed, 1).rejection is confirmed
+def test_each_rejection_is_reported() -> None:
+    policy, error = ReconnectPolicy(), PeerRejected("another cluster")
+    assert [policy.on_refused(error, now).rejection for now in (0, 1, 2)] == [error] * 3
 
 
 def test_a_denial_is_a_lost_connection_until_it_lasts_for_a_second() -> None:
     policy, error = ReconnectPolicy(), PermissionDenied("not a member yet")
     reactions = [policy.on_refused(error, now) for now in (0, 1, 1.5, 2)]
-    assert [each.rejection for each in reactions] == [None, None, error, None]
+    assert [each.rejection for each in reactions] == [None, None, error, error]
     assert [each.clear_queue for each in reactions] == [False, False, True, True]
     assert [each.pause[1] for each in reactions] == [0.2, 0.4, 0.5, 0.5]
 

@@ -17,8 +17,10 @@ Invariants:
 
 - Each failure leads to another attempt. The policy never gives up a peer.
 - The peer is reported as unreachable at most four times a second.
-- A rejection, TLS failure or stream error that repeats unchanged is reported once a minute.
-  A different one is reported at once.
+- Each rejection is reported to the node, also if it repeats. The node may be able to verify or to
+  count a rejection only later, and it limits its log lines itself.
+- A TLS failure or stream error that repeats unchanged is logged once a minute. A different one is
+  logged at once.
 """
 
 from __future__ import annotations
@@ -46,7 +48,7 @@ _ERROR_INTERVAL: Final = 5.0
 _KEEP_QUEUE_SECONDS: Final = 1.0
 #: Minimum seconds between two reports that the peer is unreachable. Raft needs only the first.
 _REPORT_INTERVAL: Final = 0.25
-#: Seconds after which an unchanged error is logged or reported again.
+#: Seconds after which an unchanged error is logged again.
 REPEAT_INTERVAL: Final = 60.0
 
 
@@ -76,8 +78,8 @@ class ReconnectPolicy:
         self._retry = _RETRY
         self._unreachable_reported_at = -_REPORT_INTERVAL
         self._stream_error_at = -_ERROR_INTERVAL
-        #: Rejections and TLS failures. An accepted stream ends their repetition.
-        self._refusals = _RepeatFilter()
+        #: An accepted stream ends the repetition of a TLS failure.
+        self._tls_failures = _RepeatFilter()
         #: Errors of accepted streams. They repeat although each new stream is accepted.
         self._stream_errors = _RepeatFilter()
 
@@ -95,7 +97,7 @@ class ReconnectPolicy:
         """Record that the peer has accepted a stream."""
         self._lost_since = None
         self._retry = _RETRY
-        self._refusals.reset()
+        self._tls_failures.reset()
 
     def on_connection_lost(self, now: float) -> Reaction:
         """React to a peer that cannot be reached, or that has closed the stream or is stopping."""
@@ -119,21 +121,14 @@ class ReconnectPolicy:
         it counts as a lost connection, and is reported only if the failures last for a second.
         """
         if isinstance(error, PeerRejected):
-            reaction = self._drop_messages(_RETRY_REJECTED, now)
-        else:
-            reaction = self.on_connection_lost(now)
-            if not self._is_lost_for_long(now):
-                return reaction
-        # The attributes count, too: the node reacts when NodeRemoved.acked_by_quorum becomes True.
-        description = f"{type(error).__name__} {vars(error)}: {error}"
-        if self._refusals.is_due(description, now):
-            return replace(reaction, rejection=error)
-        return reaction
+            return replace(self._drop_messages(_RETRY_REJECTED, now), rejection=error)
+        reaction = self.on_connection_lost(now)
+        return replace(reaction, rejection=error) if self._is_lost_for_long(now) else reaction
 
     def on_tls_failure(self, reason: str, now: float) -> Reaction:
         """React to a failed TLS handshake."""
         reaction = self._drop_messages(_RETRY_REJECTED, now)
-        return replace(reaction, log=self._refusals.is_due(reason, now))
+        return replace(reaction, log=self._tls_failures.is_due(reason, now))
 
     def on_stream_error(self, reason: str, now: float) -> Reaction:
         """React to an error response of the peer: damaged data, different settings, or a bug."""
@@ -176,7 +171,7 @@ class _RepeatFilter:
         return self._description is not None
 
     def is_due(self, description: str, now: float) -> bool:
-        """Return True if the error is to be reported now, and remember it."""
+        """Return True if the error is to be logged now, and remember it."""
         if description == self._description and now <= self._repeat_after:
             return False
         self._description = description

@@ -168,7 +168,8 @@ async def test_a_wiped_member_cannot_initialize_the_cluster_again(
     nodes[0].start(1)
     with suppress(RaftifyError):
         await nodes[0].raft.initialize(members)
-    await cluster.until(lambda: not nodes[0].running)
+    # The node cannot verify the first rejections. It must stop at one of their repetitions.
+    await cluster.until(lambda: not nodes[0].running, timeout=10)
     await cluster.leader()
     assert await nodes[1].raft.propose(b"b") == b"b:1"
     assert isinstance(nodes[0].failure, StoreIdMismatch)
