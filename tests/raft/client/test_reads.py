@@ -45,6 +45,9 @@ async def test_concurrent_reads_share_a_read_index_and_a_thread_switch(
     node = (await cluster.leader()).runtime
     async with cluster.client() as client:
         await client.propose(b"a")
+        # A node starts only a few reads of a caller at once, until it has seen small results.
+        for _ in range(20):
+            await client.query(b"")
         with (
             patch.object(node.api, "read_index", wraps=node.api.read_index) as rounds,
             patch.object(node._runner, "query_some", wraps=node._runner.query_some) as switches,

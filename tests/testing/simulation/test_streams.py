@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+from contextlib import suppress
 from itertools import pairwise
 from typing import Any
 
@@ -77,6 +79,17 @@ async def test_the_stream_ends_with_its_node(
     leader.start()
     await cluster.leader()
     assert await query(remote, b"new") == b"new"
+
+
+@simulated(1, machine=Echo)
+async def test_a_forgotten_connection_causes_no_error(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    leader.crash()
+    with suppress(PeerUnreachable):
+        await connect(cluster, leader).query(b"", timeout=1)
+    await asyncio.sleep(2)
+    gc.collect()
+    assert cluster.loop.unhandled_errors == []
 
 
 @simulated(1, machine=Echo, max_pending_requests=8)

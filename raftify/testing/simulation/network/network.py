@@ -111,6 +111,8 @@ class SimulatedNetwork:
         self.counts: dict[str, int] = {}
         self.dns_records: dict[str, tuple[str, ...]] = {}
         self.missing_records = 0.0
+        #: Keeps the tasks of query streams alive; see `SimulatedDialer`.
+        self.stream_tasks: set[asyncio.Task[Any]] = set()
         self._links: dict[tuple[str, str], Link] = {}
         self._isolated: set[str] = set()
         # A dict, because it keeps the order of insertion.

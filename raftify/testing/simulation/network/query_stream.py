@@ -55,6 +55,13 @@ class SimulatedDialer:
     address: str
 
     async def stub(self, *, timeout: float) -> SimulatedDialer:
+        # The task of a `QueryStream` ends only with `close`. If a scenario forgets a client, the
+        # garbage collector would destroy that task, and the simulation would report an error.
+        task = asyncio.current_task()
+        assert task is not None
+        if task not in self.network.stream_tasks:
+            self.network.stream_tasks.add(task)
+            task.add_done_callback(self.network.stream_tasks.discard)
         return self
 
     def is_revoked(self) -> bool:
@@ -226,7 +233,8 @@ class _Pipe:
 
     def send(self, what: str, data: bytes, arrive: Callable[[], None]) -> None:
         """Call `arrive` in the target's process after the transmission of `data`."""
-        if self._is_stalled:
+        # A closed loop runs the `finally` blocks of open streams, in no particular order.
+        if self._is_stalled or self._network.loop.is_closed():
             return
         network, target = self._network, self._target
         link = network.link(self._source, target.name)

@@ -622,7 +622,7 @@ def test_questions_share_a_connection_until_the_node_has_a_leader(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     questions, closed = Counter[SimulatedRemote](), set[SimulatedRemote]()
-    discover = SimulatedRemote.discover
+    discover, real_close = SimulatedRemote.discover, SimulatedRemote.close
 
     async def count(remote: SimulatedRemote, *args: Any, **kwargs: Any) -> DiscoveryAnswer:
         questions[remote] += 1
@@ -630,6 +630,7 @@ def test_questions_share_a_connection_until_the_node_has_a_leader(
 
     async def close(remote: SimulatedRemote) -> None:
         closed.add(remote)
+        await real_close(remote)
 
     @with_machines()
     async def schedule(cluster: Cluster) -> None:
