@@ -177,8 +177,8 @@ def _family(name: str) -> Metric:
     return Metric(f"raftify_{name.removesuffix('_total')}", METRICS[name], kind)
 
 
-def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
-    """Yield the samples of a running node."""
+def _unlabelled_values(health: Health, m: NodeReport) -> dict[str, float]:
+    """Return the values of the metrics that have no labels, by their names."""
     conf = m.membership.conf_state
     values: dict[str, float] = {
         "running": 1,
@@ -211,7 +211,13 @@ def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
         values["disk_flush_seconds"] = m.health.disk_seconds
     if m.certificate_days_left is not None:
         values["certificate_remaining_seconds"] = m.certificate_days_left * 86_400
-    yield from ((name, "", {}, float(value)) for name, value in values.items())
+    return values
+
+
+def _samples(health: Health, m: NodeReport) -> Iterator[_Sample]:
+    """Yield the samples of a running node."""
+    for name, value in _unlabelled_values(health, m).items():
+        yield name, "", {}, float(value)
     for key, count in m.counts.items():
         if key.startswith("coordination_queue_items/"):
             name, state, queue = key.split("/", 2)

@@ -17,7 +17,7 @@ ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("raftify", "examples", "benchmarks")
 #: The limits count only lines of code, so that an explanation never makes a file too long.
 MAX_FILE_LINES = 550
-MAX_FUNCTION_LINES = 60
+MAX_FUNCTION_LINES = 50
 
 
 def sources(*folders: str) -> list[Path]:

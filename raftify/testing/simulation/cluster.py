@@ -118,16 +118,20 @@ def simulate(
         trace.add(Failed(loop.now, _describe_error(error)))
         error.add_note(f"seed {seed!r}, at {loop.now:.6f} s of virtual time")
         if cluster is not None and isinstance(error, TimeoutError | Deadlock):
-            error.add_note(cluster.describe())
-            # A scenario often waits without end because a task has failed.
-            for unhandled in loop.unhandled_errors:
-                error.add_note(f"unhandled error {unhandled}")
+            _explain_endless_wait(error, cluster)
         raise
     finally:
         if cluster is not None:
             cluster.kill_all()
         loop.close()
     return SimulationResult(loop.now, loop.steps, trace)
+
+
+def _explain_endless_wait(error: BaseException, cluster: SimulatedCluster[Any]) -> None:
+    """Add notes to `error`. A scenario often waits without end because a task has failed."""
+    error.add_note(cluster.describe())
+    for unhandled in cluster.loop.unhandled_errors:
+        error.add_note(f"unhandled error {unhandled}")
 
 
 def _describe_error(error: BaseException) -> str:
