@@ -88,7 +88,7 @@ async def test_an_entry_does_not_fit_the_replacement_of_its_base(
 async def test_a_repetition_of_a_request_in_the_overlay(
     members: Members, gate: Gate, monkeypatch: pytest.MonkeyPatch, has_expired: bool
 ) -> None:
-    monkeypatch.setattr(sessions, "_SEARCH_INTERVAL", 0)
+    monkeypatch.setattr(sessions, "EXPIRY_INTERVAL", 0)
     leader, *_ = await members.roles()
     session = await RawSession.open(leader)
     await members.call(leader, Ledger.deposit, 100)
