@@ -233,6 +233,16 @@ async def start_held_put(server: Server) -> tuple[Any, asyncio.Event]:
     return put, resume
 
 
+@pytest.mark.long
+async def test_a_put_has_an_unknown_outcome_after_a_revocation(server: Server) -> None:
+    authority = await server.start_with_tls()
+    await server.use_certificate(authority.issue("writer", "client"))
+    put, _ = await start_held_put(server)
+    authority.revoke("writer")
+    assert await put.code() is Code.ABORTED
+    assert "revoked" in await put.details()
+
+
 async def test_a_stopping_member_finishes_running_writes_and_refuses_new_ones(
     server: Server,
 ) -> None:

@@ -12,7 +12,7 @@ import pytest
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 
 from raftify import Config
-from raftify.errors import OutcomeUnknown, PermissionDenied
+from raftify.errors import CertificateRejected, OutcomeUnknown, PermissionDenied, RaftifyError
 from raftify.raft.transport.incoming.admission import drop_references
 from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
@@ -39,10 +39,15 @@ async def test_only_failed_responses_of_a_node_are_not_logged(
     assert caplog.messages == ["bug", "other server"]
 
 
+@pytest.mark.parametrize("refusal", [PermissionDenied, CertificateRejected])
+@pytest.mark.parametrize("has_returned", [False, True])
 @pytest.mark.parametrize("writes", [False, True])
 @virtual_time
-async def test_a_revocation_does_not_reject_a_write_that_has_begun(writes: bool) -> None:
-    rechecker = CallRechecker(Mock(side_effect=PermissionDenied("revoked")))
+async def test_a_revocation_does_not_reject_a_write_that_has_begun(
+    writes: bool, has_returned: bool, refusal: type[RaftifyError]
+) -> None:
+    """The gateway still converts a large response inside `admit` after the method has returned."""
+    rechecker = CallRechecker(Mock(side_effect=refusal("revoked")))
     context = Mock(auth_context=dict, invocation_metadata=tuple)
 
     @contextmanager
@@ -53,12 +58,15 @@ async def test_a_revocation_does_not_reject_a_write_that_has_begun(writes: bool)
     async def serve(call: GrpcCall, _request: bytes) -> None:
         if writes:
             router.check_writer(call)
-        await asyncio.Event().wait()
+        if not has_returned:
+            await asyncio.Event().wait()
+
+    async def answer() -> None:
+        with router.admit(context, "/a/Txn"):
+            await router.call("/a/Txn", context)
+            await asyncio.Event().wait()
 
     methods = {"/a/Txn": GrpcMethod(serve)}
     router = GrpcRouter(Mock(), admit, Config(), logging.getLogger("test"), methods)
-    with (
-        pytest.raises(OutcomeUnknown if writes else PermissionDenied, match="revoked"),
-        router.admit(context, "/a/Txn"),
-    ):
-        await router.call("/a/Txn", context)
+    with pytest.raises(OutcomeUnknown if writes else refusal, match="revoked"):
+        await answer()

@@ -18,8 +18,8 @@ Invariants:
 - No method runs for a caller without the roles of Query. With TLS, a running call ends about a
   second after its caller has lost them (`recheck.py`).
 - The router does not know which methods write. Each method must call `check_writer` itself.
-- If the response of a write has no room, or if PermissionDenied interrupts a unary write, the
-  caller gets OutcomeUnknown, because the write may have taken effect.
+- If the response of a write has no room, or if the caller loses its rights during a unary write,
+  the caller gets OutcomeUnknown, because the write may have taken effect.
 - An unexpected exception of a method is logged, and the caller gets only the status INTERNAL.
 """
 
@@ -34,7 +34,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 
-from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, PermissionDenied, RaftifyError
+from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address
@@ -180,8 +180,8 @@ class GrpcRouter(grpc.GenericRpcHandler):
         self._fixed_paths = frozenset(self._methods)
         #: The running calls, by their task.
         self._calls: dict[asyncio.Task[object], ClientCall] = {}
-        #: The unary calls that were cancelled after they had begun to write.
-        self._interrupted_writes: set[asyncio.Task[object]] = set()
+        #: The running unary calls whose method was started, by their task.
+        self._unary_calls: dict[asyncio.Task[object], GrpcCall] = {}
         #: Is set when the last running call has ended.
         self._idle = asyncio.Event()
         #: True while `serve` waits for the short calls at its end.
@@ -253,18 +253,26 @@ class GrpcRouter(grpc.GenericRpcHandler):
         task, method = asyncio.current_task(), self._find(path)
         assert task is not None
         kind: CallKind = "call" if method is None or method.is_short else "long"
+        is_interrupted_write = False
         try:
             with self._admit(context, kind) as self._calls[task]:
                 if self._is_draining or not self._methods:
                     raise _not_started(context)  # noqa: TRY301
-                yield
+                try:
+                    yield
+                except asyncio.CancelledError:
+                    unary = self._unary_calls.get(task)
+                    is_interrupted_write = unary is not None and unary.is_write
+                    raise
         except asyncio.CancelledError:
             if self._methods:
                 raise
             task.uncancel()  # `close` has cancelled the call
             raise NodeStopped("this node is stopping") from None
         except (RaftifyError, StatusError) as error:
-            if isinstance(error, PermissionDenied) and task in self._interrupted_writes:
+            if is_interrupted_write:
+                # `_admit` has replaced the cancellation with the reason for which it refuses the
+                # caller. The status of a refusal would promise that the call had no effect.
                 raise OutcomeUnknown(f"the write may take effect, but {error}") from None
             raise
         except (grpc.aio.InternalError, ConnectionError) as error:
@@ -275,7 +283,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
             raise StatusError(StatusCode.INTERNAL, message) from None
         finally:
             self._calls.pop(task, None)
-            self._interrupted_writes.discard(task)
+            self._unary_calls.pop(task, None)
             if not self._calls:
                 self._idle.set()
 
@@ -293,12 +301,9 @@ class GrpcRouter(grpc.GenericRpcHandler):
             await counted.reserve()
         call = GrpcCall(context, counted)
         request = b"" if method.reads_stream else await read_single(call.read)
-        try:
-            response = await method.serve(call, request)
-        except asyncio.CancelledError:
-            if call.is_write and not method.writes_stream:
-                self._interrupted_writes.add(task)
-            raise
+        if not method.writes_stream:
+            self._unary_calls[task] = call
+        response = await method.serve(call, request)
         if response is not None:
             counted.hold_response(len(response), has_effect=call.is_write)
         return response
