@@ -33,7 +33,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Coroutine, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from random import Random
@@ -42,7 +42,7 @@ from typing import Any, Final, Generic
 from raftify.concurrency.event_loop import keep_timers_running
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
 from raftify.concurrency.tasks import BackgroundTasks, cancel_and_wait, run_shielded
-from raftify.concurrency.threads import Executors, SerialExecutor
+from raftify.concurrency.threads import Executors
 from raftify.core.config import RaftConfig
 from raftify.core.raw_node import RawNode
 from raftify.core.types import INVALID_ID, Entry, Role, Snapshot
@@ -85,6 +85,7 @@ from raftify.raft.node.service.service_host import ServiceHost
 from raftify.raft.node.shared.context import NodeContext, PeerAddresses
 from raftify.raft.node.shared.degradation import ClusterHealth
 from raftify.raft.node.shared.loop_queue import RaftLoopExecutor, RaftLoopQueue
+from raftify.raft.node.shared.periodic import run_ticker, watch_log_directory
 from raftify.raft.node.shared.state import NodeState, PeerActivity
 from raftify.raft.node.snapshots.backups import BackupSource
 from raftify.raft.node.snapshots.manager import SnapshotManager
@@ -112,8 +113,6 @@ _ANY_ID: Final = 1
 #: Seconds between two calls of `ClusterFinder.on_tick`. The finder has a separate ticker, because
 #: its time limits do not depend on `Config.tick_interval`.
 _FINDER_INTERVAL: Final = 0.1
-#: Seconds between two checks of the log directory. Each makes two system calls.
-_DIRECTORY_CHECK_INTERVAL: Final = 2.0
 
 
 class RaftNode(Generic[Machine_co]):
@@ -670,34 +669,3 @@ class RaftNode(Generic[Machine_co]):
         if not (self.state.pending_leave_calls and isinstance(error, NodeRemoved)):
             self._rejection = error
         self._stop.set()
-
-
-async def run_ticker(
-    interval: float,
-    calls: Sequence[Callable[[], None]],
-    on_delay: Callable[[float], None] = lambda _: None,
-) -> None:
-    """Call each of `calls` every `interval` seconds, until cancelled.
-
-    Ticks that were missed while the process was paused are skipped. If they all ran afterwards,
-    an election timeout could pass before the node has read the heartbeats that wait for it.
-    `on_delay` gets the seconds by which each tick is late.
-    """
-    loop = asyncio.get_running_loop()
-    due = loop.time() + interval
-    while True:
-        await asyncio.sleep(max(due - loop.time(), 0))
-        on_delay(max(loop.time() - due, 0))
-        for call in calls:
-            call()
-        due = max(due + interval, loop.time())
-
-
-async def watch_log_directory(check: Callable[[], None], worker: SerialExecutor) -> None:
-    """Call `check` regularly on the storage thread; raise the StorageError that it raises.
-
-    Another program may delete or replace the log directory of a running node.
-    """
-    while True:
-        await asyncio.sleep(_DIRECTORY_CHECK_INTERVAL)
-        await worker.run(check)

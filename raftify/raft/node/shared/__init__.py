@@ -1,1 +1,1 @@
-"""The state, the context and the queue that every part of a node may use."""
+"""The state, the context, the queue and the tickers that every part of a node may use."""

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from raftify.errors import StorageError
-from raftify.raft.node import node
+from raftify.raft.node.shared import periodic
 from raftify.raft.storage.records.directory import FileIdentity
 from tests.support.local_cluster import LocalCluster
 
@@ -22,7 +22,7 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node, "_DIRECTORY_CHECK_INTERVAL", 0.05)
+    monkeypatch.setattr(periodic, "_DIRECTORY_CHECK_INTERVAL", 0.05)
 
 
 async def test_the_node_stops_if_the_directory_is_deleted(tmp_path: Path) -> None:
