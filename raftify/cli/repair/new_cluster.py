@@ -25,8 +25,8 @@ Invariants:
 - `survivor` also fails if a majority has its data, if the logs belong to different clusters, or if
   a member or an answering node with data has no LOG. `--lost` excuses only a member that does not
   answer.
-- `check-restore` also fails if a log belongs to another cluster or ends at a higher index than the
-  backup, or if nothing is known about a majority of the voters.
+- `check-restore` also fails if a log belongs to another cluster, if it ends at a higher index or in
+  a higher term than the backup, or if nothing is known about a majority of the voters.
 - `--force` of `check-restore` turns these failures into warnings. It does not accept a damaged
   backup, an unreadable LOG or a missing history.
 """
@@ -46,7 +46,7 @@ from raftify.cli.output import ProgressReport, print_result, print_warning
 from raftify.cli.repair.directory import LoggedMember, LogSummary, voter_sets
 from raftify.errors import ConfigError, Rejected
 from raftify.raft.peers import fingerprint
-from raftify.raft.storage.history.backup_file import BackupHeader, read_backup
+from raftify.raft.storage.history.backup_file import VerifiedBackup, read_backup
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.wire.report import NodeReport
 
@@ -244,7 +244,8 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     logs = _read_logs(arguments.logs)
     history = _read_history(arguments.history)
     with ProgressReport() as progress:
-        header = read_backup(arguments.path, progress.step("verifying")).header
+        backup = read_backup(arguments.path, progress.step("verifying"))
+    header = backup.header
     answers = _ask(arguments)
     objections = []
     # If no machine has data, only the backup names the voters.
@@ -255,7 +256,7 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         partial(_check_no_leader, logs, answers),
         partial(_check_lost, logs, arguments.lost),
         partial(_check_majority_is_known, sets, logs, answers.current, arguments.lost),
-        partial(_check_nothing_is_newer, header, logs, answers.reports),
+        partial(_check_nothing_is_newer, backup, logs, answers.reports),
     ):
         try:
             check()
@@ -277,27 +278,43 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _check_nothing_is_newer(
-    header: BackupHeader, logs: Logs, reports: Sequence[NodeReport]
+    backup: VerifiedBackup, logs: Logs, reports: Sequence[NodeReport]
 ) -> None:
-    """Raise Rejected if a log belongs to another cluster, or ends after the backup's last index.
+    """Raise Rejected if a log belongs to another cluster, or has entries that the backup lacks.
+
+    A shorter log has such entries if it ends in a higher term. For example, a leader that is cut
+    off appends the entries 6 to 20 in term 2, and a backup with `--stale` contains them. Meanwhile,
+    the other members commit the entries 6 to 10 in term 3.
 
     The reports count, too, because a running node can have appended entries after its LOG file was
     written.
     """
     names = {(fingerprint(log.cluster_uid), log.node_id): name for name, log in logs.items()}
-    found = [(n, fingerprint(log.cluster_uid), log.index) for n, log in logs.items() if log.index]
+    # The machine, the cluster, and the term and index of the last entry.
+    found = [
+        (name, fingerprint(log.cluster_uid), log.term, log.index)
+        for name, log in logs.items()
+        if log.index
+    ]
     for report in reports:
         cluster = report.cluster_fingerprint
         name = names.get((cluster, report.node_id), report.address)
-        found.append((name, cluster, report.last_index))
-    own = fingerprint(header.snapshot.membership.cluster_uid)
+        # No entry has a higher term than its node.
+        term = report.term if report.last_term is None else report.last_term
+        found.append((name, cluster, term, report.last_index))
+    own = fingerprint(backup.header.snapshot.membership.cluster_uid)
     objections = []
-    if others := {name for name, cluster, _ in found if cluster != own}:
+    if others := {name for name, cluster, _, _ in found if cluster != own}:
         objections.append(
             f"the log of {' '.join(sorted(others))} belongs to another cluster than the backup. If "
             "an interrupted restore has created it, only start the nodes"
         )
-    if newer := {name for name, _, index in found if index > header.last_index} - others:
+    newer = {
+        name
+        for name, _, term, index in found
+        if name not in others and (term > backup.last_term or index > backup.header.last_index)
+    }
+    if newer:
         objections.append(
             f"the log of {' '.join(sorted(newer))} has entries that the backup lacks. To keep "
             "them, let the nodes run, or use `recover` if a majority is lost"

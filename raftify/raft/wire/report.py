@@ -262,6 +262,7 @@ class NodeReport(Metrics):
         degraded: a problem for each member or link that this node finds much slower than the
             others, or with a wrong clock. The member can be this node.
         persisted: the last entry that is on disk.
+        last_term: the term of the last entry in the storage.
         committed_as_leader: number of entries that this node has committed as the leader.
         log_bytes, available_bytes: the size of the log, and the space for further entries. Only
             the storage quota measures them.
@@ -297,6 +298,7 @@ class NodeReport(Metrics):
     health: MemberHealth = field(default_factory=MemberHealth)
     degraded: tuple[Problem, ...] = ()
     persisted: int = 0
+    last_term: int | None = None
     committed_as_leader: int = 0
     log_bytes: int | None = None
     available_bytes: int | None = None

@@ -36,7 +36,7 @@ def node(i: int, **changes: object) -> Nodes:
     address = PEERS[i]["address"]
     values = {"membership": MEMBERS, "address": address, "last_contact_seconds": {2: 0, 3: 0}}
     values["cluster_fingerprint"] = fingerprint("old")
-    return {address: report(i, **(values | changes))}
+    return {address: report(i, **{"last_term": 2, **values, **changes})}
 
 
 def log(i: int, **changes: Any) -> LogSummary:
@@ -310,6 +310,28 @@ def test_a_node_that_stops_to_answer_can_have_a_leader(
     nodes = Vanishing(node(2, leader_id=leader_id))
     code, output = run("survivor b:1 LOGS --lost a c", nodes, b=log(2, is_running=True))
     assert (code, error in output) == (1, True)
+
+
+def test_a_longer_backup_lacks_the_entries_of_a_later_term(run: Run) -> None:
+    """The backup is from the leader of term 2, which was cut off. b and c continued in term 3."""
+    Path("backup").write_bytes(sample(index=20, term=2))
+    Path("history").touch()
+    a, b, c = log(1, index=20), log(2, term=3, index=10), log(3, term=3, index=10)
+    code, output = run(RESTORE, {}, a=a, b=b, c=c)
+    assert (code, "the log of b c has entries that the backup lacks" in output) == (1, True)
+    # An election without a winner adds no entry.
+    assert run(RESTORE, {}, a=a, b=log(2, node_term=3), c=log(3)) == (0, "0\n")
+
+
+@pytest.mark.parametrize(("last_term", "code"), [(2, 0), (3, 1), (None, 1)])
+def test_a_running_node_can_have_entries_of_a_later_term(
+    run: Run, last_term: int | None, code: int
+) -> None:
+    Path("backup").write_bytes(sample(index=20, term=2))
+    Path("history").touch()
+    running = node(1, role="follower", leader_id=0, term=3, last_term=last_term)
+    result, output = run(RESTORE, running, a=log(1), b=log(2))
+    assert (result, "the log of a has entries" in output) == (code, bool(code))
 
 
 def test_a_restore_exceeds_all_known_terms(run: Run) -> None:

@@ -90,6 +90,7 @@ def node_report(
         leader_changes=state.leader_changes,
         events=timeline.events(now),
         persisted=status.persisted,
+        last_term=_last_term(context.storage),
         committed_as_leader=state.committed_as_leader,
         log_bytes=log_bytes,
         available_bytes=available_bytes,
@@ -129,6 +130,14 @@ def _measurements(context: NodeContext, now: float) -> dict[str, Any]:
         },
         "errors": {name: dict(each.errors) for name, each in latencies.calls.items()},
     }
+
+
+def _last_term(storage: StableStorage) -> int | None:
+    """Return the term of the last entry in the storage, or None if it cannot be read."""
+    try:
+        return storage.term(storage.last_index())
+    except RaftifyError:
+        return None  # the disk is damaged, or the storage thread has just truncated the log
 
 
 def last_entries(storage: StableStorage) -> tuple[ReportedEntry, ...]:

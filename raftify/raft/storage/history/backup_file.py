@@ -90,11 +90,17 @@ class BackupHeader:
 
 
 class VerifiedBackup(NamedTuple):
-    """The result of `read_backup`. `checksum` is hexadecimal."""
+    """The result of `read_backup`.
+
+    Attributes:
+        checksum: hexadecimal.
+        last_term: the term of the entry at `header.last_index`. `header.term` can be higher.
+    """
 
     header: BackupHeader
     size_bytes: int
     checksum: str
+    last_term: int
 
 
 def encode_backup_entries(entries: Sequence[Entry]) -> bytes:
@@ -160,7 +166,7 @@ def read_backup(
         with path.open("rb") as file:
             reader = _Reader(file, path.stat().st_size, on_progress)
             header = reader.read_header()
-            reader.read_entries(header, on_entries)
+            last_term = reader.read_entries(header, on_entries)
             reader.read_snapshot(header.snapshot, on_snapshot_data)
             checksum = reader.read_checksum()
     except OSError as error:
@@ -169,7 +175,7 @@ def read_backup(
         raise StorageCorrupted(f"{path} is not a valid backup: {error}. Use another one") from error
     if header.snapshot.membership.feature_level > MAX_FEATURE_LEVEL:
         raise StorageError(f"the backup {path} needs a newer release of raftify")
-    return VerifiedBackup(header, reader.size, checksum)
+    return VerifiedBackup(header, reader.size, checksum, last_term)
 
 
 class _Reader:
@@ -188,7 +194,8 @@ class _Reader:
             raise MalformedMessage("it has another format, possibly that of a newer release")
         return BackupHeader.decode(self._read_frame())
 
-    def read_entries(self, header: BackupHeader, use: Callable[[list[Entry]], object]) -> None:
+    def read_entries(self, header: BackupHeader, use: Callable[[list[Entry]], object]) -> int:
+        """Pass the entries of each frame to `use`, and return the term at the last index."""
         index, term = header.snapshot_index, header.snapshot_term
         while index != header.last_index:
             wire = codec.parse(pb.BackupEntries, self._read_frame())
@@ -201,6 +208,7 @@ class _Reader:
                     raise MalformedMessage(f"the term of entry {index} is invalid")
                 term = entry.term
             use(entries)
+        return term
 
     def read_snapshot(self, snapshot: SnapshotDescriptor, use: Callable[[bytes], object]) -> None:
         crc32 = 0

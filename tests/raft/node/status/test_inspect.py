@@ -58,3 +58,9 @@ async def test_a_large_entry_is_shown_without_its_data(node: LocalNode) -> None:
     entries = node.raft.inspect(decoder=Number).last_entries
     assert entries[-1].size == 5000
     assert not any(item.data_hex or item.text or item.decode_error for item in entries)
+
+
+async def test_the_report_has_the_term_of_the_last_entry(node: LocalNode) -> None:
+    await node.raft.propose(b"a")
+    report = node.raft.inspect()
+    assert report.last_term == report.last_entries[-1].term > 0
