@@ -348,9 +348,13 @@ async def _save_to_output(arguments: argparse.Namespace) -> None:
 def _delete_old(saved: Path, prefix: str, keep: int) -> None:
     """Delete the backups of the series `prefix`, except the newest `keep` and the file `saved`.
 
-    The last index decides which backup is newer, because the clock can have been wrong. A truncated
-    file does not count, so that it cannot take the place of a good backup. All processes sort the
-    files in the same way, so two schedules in one directory never delete the newest backup.
+    The last committed index decides which backup is newer, because the clock can have been wrong.
+    In a backup with `--stale`, only the snapshot is known to be committed: a later leader can have
+    replaced the entries.
+
+    A truncated file does not count, so that it cannot take the place of a good backup. All
+    processes sort the files in the same way, so two schedules in one directory never delete the
+    newest backup.
     """
     backups = []
     for path in saved.parent.glob(prefix + "*"):
@@ -358,7 +362,8 @@ def _delete_old(saved: Path, prefix: str, keep: int) -> None:
             with _skip_on_error(path):
                 modified = path.stat().st_mtime_ns
                 if header := find_complete_header(path):
-                    backups.append((header.last_index, modified, path))
+                    committed = header.snapshot_index if header.is_stale else header.last_index
+                    backups.append((committed, modified, path))
                 else:
                     print_warning(f"--keep ignores {path}: it is not a complete backup")
     for *_, path in sorted(backups, reverse=True)[keep:]:

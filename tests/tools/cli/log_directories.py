@@ -87,12 +87,19 @@ def create_long_log(path: Path, count: int) -> None:
 ADDRESSES = {1: "127.0.0.1:7171", 2: "127.0.0.1:7172", 3: "127.0.0.1:7173"}
 
 
-def sample(uid: str = "old", *, index: int = 6, term: int = 3, **fields: Any) -> bytes:
-    """Return a backup with one entry. `fields` are those of the membership."""
+def sample(
+    uid: str = "old", *, index: int = 6, term: int = 3, stale_from: int = 0, **fields: Any
+) -> bytes:
+    """Return a backup with one entry. `fields` are those of the membership.
+
+    With `stale_from`, the backup is stale, and has the entries from that index on.
+    """
     membership = Membership.of(Peers({1: "a:1", 2: "b:1"}), index=1, cluster_uid=uid)
     snapshot = SnapshotDescriptor("file", 5, zlib.crc32(b"state"), replace(membership, **fields))
-    data = BackupHeader("shop", 1, 3, 1_800_000_000, False, index, index - 1, 2, snapshot).encode()
-    data += encode_backup_entries([Entry(term=term, index=index, data=b"entry")]) + b"state"
+    first, is_stale = stale_from or index, bool(stale_from)
+    header = BackupHeader("shop", 1, 3, 1_800_000_000, is_stale, index, first - 1, 2, snapshot)
+    entries = [Entry(term=term, index=i, data=b"entry") for i in range(first, index + 1)]
+    data = header.encode() + encode_backup_entries(entries) + b"state"
     return data + sha256(data).digest()
 
 

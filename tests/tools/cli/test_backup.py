@@ -114,6 +114,15 @@ def test_retention_deletes_only_its_own_files(tmp_path: Path, file: Path) -> Non
     assert kept not in (future, *created)
 
 
+def test_uncommitted_entries_do_not_make_a_backup_the_newest(tmp_path: Path) -> None:
+    stale = sample(index=20, term=2, stale_from=6)
+    (tmp_path / "raftify-old-20000101T000000.000000Z.backup").write_bytes(stale)
+    newer = [sample(index=10), sample(index=11)]
+    for data in newer:
+        assert backup([whole(data)], tmp_path, "--keep=2") == 0
+    assert {path.read_bytes() for path in tmp_path.iterdir()} == {*newer}
+
+
 def test_retention_after_the_clock_was_ahead(tmp_path: Path, file: Path) -> None:
     file.rename(tmp_path / "raftify-old-29990101T000000.000000Z.backup")
     newer = [sample(index=7), sample(index=8)]
