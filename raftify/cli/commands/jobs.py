@@ -31,7 +31,7 @@ def add_jobs(commands: Commands) -> None:
     add = listing.add_argument
     add("--limit", type=log_index, default=100, metavar="N", help="default: 100; 0 shows all")
     add("--stale", action="store_true", help="read the first member's state, without a leader")
-    add_address(listing, timeout=_TIMEOUT)
+    add_address(listing, timeout=_TIMEOUT, or_path=True)
     for action, purpose in (
         ("retry", "start dead letters again now, with all their attempts"),
         ("drop", "delete dead letters"),

@@ -353,3 +353,13 @@ def test_a_partial_write_to_standard_output_is_continued(
     with patch("sys.stdout.buffer.write", lambda data: write(data[:50])):
         assert backup([GOOD], "-") == 0
     assert capsysbinary.readouterr().out == sample()
+
+
+@pytest.mark.parametrize("command", ["jobs list", "describe tables", "describe records --table=t"])
+def test_a_relative_path_is_not_taken_as_a_host(
+    tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    assert main([*command.split(), "data", "--timeout=0.1"]) == 2
+    assert "is not a log directory" in capsys.readouterr().err
