@@ -10,7 +10,7 @@ index is 4. After `recover`, node 1 is the only voter, its commit index is 7, an
 1,000,000,003. The entries 5 to 7 are kept, because the lost leader may have acknowledged them.
 
 The command also accepts a copied directory. If a node has already moved the copied log to `old-N`
-and has no entries since, the command moves that log back before it asks.
+and has no entries since, the command shows that log, and moves it back after the confirmation.
 
 The command sees no other machine. `survivor` (`repair/new_cluster.py`) checks that the majority is
 lost, and selects the node. Its input comes from `recover --last-entry`, which only prints a
@@ -19,7 +19,7 @@ lost, and selects the node. Its input comes from `recover --last-entry`, which o
 Invariants:
 
 - The log of a running node is never recovered, because that node has locked the directory.
-- No cluster is created without the answer "yes" or the option `--yes`.
+- No log is moved and no cluster is created without the answer "yes" or the option `--yes`.
 - The command can be repeated, also after a crash.
 - The file `CONFLICT`, which prevents the start of `serve`, is deleted only after the recovery.
 """
@@ -34,15 +34,23 @@ from typing import Final
 
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command, with_port
-from raftify.cli.output import key_value_table, make_console, print_json, print_result
-from raftify.cli.repair.directory import LogSummary, last_log_set_aside
-from raftify.errors import NotALogDirectory, Rejected
+from raftify.cli.output import (
+    key_value_table,
+    make_console,
+    print_json,
+    print_result,
+    print_warning,
+)
+from raftify.cli.repair.directory import LogSummary, last_log_set_aside, last_term_of
+from raftify.errors import NotALogDirectory, Rejected, StorageError
 from raftify.raft.node.start.open_store import open_backend
-from raftify.raft.peers import reachable_address
-from raftify.raft.storage import LogReader
+from raftify.raft.peers import Membership, reachable_address
+from raftify.raft.storage import LogReader, StoreIdentity
 from raftify.raft.storage.records.directory import (
     CONFLICT_FILE,
+    LOCK_FILE,
     ROCKSDB_NAME,
+    DirectoryLock,
     has_log_set_aside,
     take_back_log,
 )
@@ -96,17 +104,22 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         print_result(asdict(log), " ".join([f"{log.term} {log.index}", *voters]), raw=arguments.raw)
         return
     address = reachable_address("--address", arguments.address) if arguments.address else ""
-    storage = _open_storage(arguments.path)
+    path: Path = arguments.path
+    if old := _log_to_take_back(path):
+        _ask_about_log_set_aside(arguments, old)
+        take_back_log(path, old)
+    storage = open_backend("rocksdb" if (path / ROCKSDB_NAME).is_dir() else "lmdb", path)
     try:
-        before = _describe(storage)
-        if not arguments.raw:
-            _print_log(before)
-        if not arguments.yes:
-            _confirm()
+        before = _describe_storage(storage)
+        if not old:
+            if not arguments.raw:
+                _print_log(before)
+            if not arguments.yes:
+                _confirm()
         storage.recover(address)
         # This log now defines the cluster, so it no longer contradicts the log of a leader.
-        (arguments.path / CONFLICT_FILE).unlink(missing_ok=True)
-        after = _describe(storage)
+        (path / CONFLICT_FILE).unlink(missing_ok=True)
+        after = _describe_storage(storage)
     finally:
         storage.close()
     if arguments.raw:
@@ -118,15 +131,15 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     )
 
 
-def _open_storage(path: Path) -> RecordStorage:
-    """Open the log that the command continues, and lock its directory.
+def _log_to_take_back(path: Path) -> Path | None:
+    """Return the subdirectory with the log to continue, or None if that log is in `path`.
 
     `Raft.open` moves the log of a copied directory to a subdirectory, and creates an empty log. If
-    the current log has no entries, this function moves the newest log with entries back.
+    the current log has no entries, the command continues the newest log with entries.
 
     Raises:
         NotALogDirectory: the directory has no log with entries.
-        StorageError: the log is corrupted, or a running node has locked it.
+        StorageError: the current log cannot be read.
     """
     try:
         with LogReader.open(path) as log:
@@ -136,27 +149,62 @@ def _open_storage(path: Path) -> RecordStorage:
         if not has_log_set_aside(path):
             raise
         is_empty = True
-    if is_empty:
-        if (old := last_log_set_aside(path)) is None:
-            raise NotALogDirectory(f"{path} has no entries: its node never was in a cluster")
-        take_back_log(path, old)
-    return open_backend("rocksdb" if (path / ROCKSDB_NAME).is_dir() else "lmdb", path)
+    if not is_empty:
+        return None
+    if (old := last_log_set_aside(path)) is None:
+        raise NotALogDirectory(f"{path} has no entries: its node never was in a cluster")
+    return old
 
 
-def _describe(storage: RecordStorage) -> dict[str, object]:
+def _ask_about_log_set_aside(arguments: argparse.Namespace, old: Path) -> None:
+    """Show the log in the subdirectory `old` without moving it, and ask for confirmation."""
+    # `take_back_log` deletes the current log, so no node may add entries to it in the meantime.
+    lock = DirectoryLock(arguments.path / LOCK_FILE)
+    try:
+        if not arguments.raw:
+            try:
+                with LogReader.open(old) as reader:
+                    log = _describe_reader(reader)
+            except StorageError as error:
+                # After a crash in `take_back_log`, some of the files are already moved.
+                print_warning(f"the log in {old} cannot be shown before it is moved back: {error}")
+                _print_explanation()
+            else:
+                _print_log(log)
+        if not arguments.yes:
+            _confirm()
+    finally:
+        lock.release()
+
+
+def _describe_storage(storage: RecordStorage) -> dict[str, object]:
+    index = storage.last_index()
+    committed = storage.initial_state().hard_state.commit
+    return _describe(
+        storage.identity(), storage.membership(), storage.term(index), index, committed
+    )
+
+
+def _describe_reader(log: LogReader) -> dict[str, object]:
+    return _describe(
+        log.identity, log.membership, last_term_of(log), log.last_index, log.hard_state.commit
+    )
+
+
+def _describe(
+    identity: StoreIdentity | None, membership: Membership, term: int, index: int, committed: int
+) -> dict[str, object]:
     """Return the identity, the end of the log and the other members, as values for JSON."""
-    identity = storage.identity()
     assert identity is not None  # the log has entries
-    membership, last_index = storage.membership(), storage.last_index()
     return {
         "node_id": identity.node_id,
         "address": membership.address_of(identity.node_id),
         "cluster_id": identity.cluster_id,
         "cluster_uid": membership.cluster_uid,
         "predecessor_uids": membership.predecessor_uids,
-        "term": storage.term(last_index),
-        "index": last_index,
-        "committed": storage.initial_state().hard_state.commit,
+        "term": term,
+        "index": index,
+        "committed": committed,
         "other_members": {
             str(i): membership.address_of(i)
             for i in sorted(membership.member_ids() - {identity.node_id})
@@ -177,8 +225,12 @@ def _print_log(log: dict[str, object]) -> None:
         ("known commit index", log["committed"]),
         ("other members", ", ".join(f"{i} at {address}" for i, address in members.items())),
     )
+    make_console().print(key_value_table("Log", rows))
+    _print_explanation()
+
+
+def _print_explanation() -> None:
     console = make_console()
-    console.print(key_value_table("Log", rows))
     for line in _EXPLANATION.splitlines():
         console.print(line)
 

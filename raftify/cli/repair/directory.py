@@ -83,6 +83,12 @@ def last_log_set_aside(path: Path) -> Path | None:
     return None
 
 
+def last_term_of(log: LogReader) -> int:
+    """Return the term of the last entry of a log that is not empty."""
+    # If compaction has deleted all entries, the snapshot has the last term.
+    return next(log.entries(max(log.last_index, log.first_index)), log.snapshot.metadata).term
+
+
 @dataclass(frozen=True, slots=True)
 class LogSummary:
     """The end of one machine's log, and its members: the output of `recover --last-entry --json`.
@@ -115,10 +121,8 @@ class LogSummary:
         for directory in filter(None, (path, last_log_set_aside(path))):
             with LogReader.open(directory) as log:
                 if (index := log.last_index) and log.identity:
-                    # If compaction has deleted all entries, the snapshot has the last term.
-                    last = next(log.entries(max(index, log.first_index)), log.snapshot.metadata)
                     return cls(
-                        term=last.term,
+                        term=last_term_of(log),
                         index=index,
                         node_term=log.hard_state.term,
                         node_id=log.identity.node_id,

@@ -11,13 +11,14 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from raftify.cli.repair.directory import LogSummary
 from raftify.core.types import Entry, EntryType, HardState
-from raftify.errors import InvariantViolation
+from raftify.errors import InvariantViolation, StorageError, StorageLocked
 from raftify.raft.peers import Membership, Peer, Peers
 from raftify.raft.storage import LogReader, StoreIdentity
 from raftify.raft.storage.interface import WriteBatch
@@ -170,6 +171,59 @@ def test_a_log_that_was_set_aside_is_continued(
     storage.close()
 
 
+@pytest.mark.parametrize("is_interrupted", [False, True])
+@pytest.mark.parametrize("create", [(), (_rocksdb,)], ids=["lmdb", "rocksdb"])
+def test_a_log_is_moved_back_only_after_the_confirmation(
+    tmp_path: Path,
+    capsys: Capture,
+    monkeypatch: pytest.MonkeyPatch,
+    create: tuple[OpenStorage, ...],
+    is_interrupted: bool,
+) -> None:
+    create_survivor(tmp_path, *create)
+    set_aside_log(tmp_path)
+    open_storage(tmp_path, *create).close()
+    if is_interrupted:
+        with patch.object(Path, "replace", side_effect=OSError), suppress(StorageError):
+            take_back_log(tmp_path, tmp_path / "old-1")
+    monkeypatch.setattr("sys.stdin", io.StringIO("no\nyes\n"))
+    assert main(["recover", str(tmp_path)]) == EXIT_FAILED
+    out, err = capsys.readouterr()
+    assert "the data was not changed" in err
+    assert has_log_set_aside(tmp_path)
+    assert "2 at 127.0.0.1:7172, 3 at 127.0.0.1:7173" in " ".join(out.split())
+    assert main(["recover", str(tmp_path)]) == EXIT_OK
+    assert not has_log_set_aside(tmp_path)
+
+
+def test_no_node_can_fill_the_empty_log_while_the_operator_is_asked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_survivor(tmp_path)
+    set_aside_log(tmp_path)
+    open_storage(tmp_path).close()
+
+    def answer() -> str:
+        with pytest.raises(StorageLocked):
+            open_storage(tmp_path)
+        return "yes"
+
+    monkeypatch.setattr("sys.stdin", Mock(readline=answer))
+    assert main(["recover", str(tmp_path)]) == EXIT_OK
+
+
+def test_an_unreadable_log_is_not_moved_back_without_the_confirmation(
+    tmp_path: Path, capsys: Capture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    create_survivor(tmp_path)
+    set_aside_log(tmp_path)
+    (tmp_path / "old-1" / "log.mdb").write_bytes(b"damaged")
+    monkeypatch.setattr("sys.stdin", io.StringIO("no\n"))
+    assert main(["recover", str(tmp_path)]) == EXIT_FAILED
+    assert "cannot be shown" in capsys.readouterr().err
+    assert has_log_set_aside(tmp_path)
+
+
 def test_an_empty_log_does_not_hide_an_older_one(tmp_path: Path, capsys: Capture) -> None:
     """The directory was copied twice, and its node was started after each copy."""
     create_survivor(tmp_path)
@@ -206,8 +260,8 @@ def test_the_command_can_be_repeated_after_a_crash(
                 raise KeyboardInterrupt
             original(source, target)
 
-        with monkeypatch.context() as patch, suppress(KeyboardInterrupt):
-            patch.setattr(os, "rename", rename)
+        with monkeypatch.context() as patched, suppress(KeyboardInterrupt):
+            patched.setattr(os, "rename", rename)
             take_back_log(path, path / "old-1")
         assert recover_json(capsys, path)["index"] == 7
         with LogReader.open(path) as log:
