@@ -393,7 +393,7 @@ async def _download_from_any(
 
     Raises:
         ConfigError: a setting is wrong, so another member would not help.
-        Rejected: all members have failed. The message has the error of each one.
+        Rejected: all members have failed. The message has the last error of each one.
     """
     config = client_config(arguments)
     errors = dict[str, str]()
@@ -402,12 +402,17 @@ async def _download_from_any(
         progress.step(f"waiting for {address}")
         try:
             for _ in range(_ATTEMPTS):
-                with suppress(Compacted, SnapshotOutOfDate, Unavailable):
-                    await _download(node, arguments, file, progress)
-                    return
-            errors[address] = (
-                f"{address} compacts its log too fast: raise Config.snapshot_keep_bytes"
-            )
+                try:
+                    return await _download(node, arguments, file, progress)
+                except (Compacted, SnapshotOutOfDate):
+                    errors[address] = (
+                        f"{address} compacts its log too fast: raise Config.snapshot_keep_bytes"
+                    )
+                except Unavailable:
+                    errors[address] = (
+                        f"a new leader has replaced entries of {address} during the backup: "
+                        "repeat it when the cluster has a stable leader"
+                    )
         except ConfigError:
             raise
         except RaftifyError as error:

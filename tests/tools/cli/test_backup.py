@@ -24,6 +24,7 @@ from raftify.errors import (
     NotALogDirectory,
     PeerUnreachable,
     StorageCorrupted,
+    Unavailable,
 )
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.peers import MAX_FEATURE_LEVEL
@@ -80,6 +81,7 @@ def test_each_flipped_bit_and_truncation_is_detected(file: Path) -> None:
     [
         ([HALF, PeerUnreachable("lost")], "a:1: lost"),
         ([HALF, Compacted("")] * 3, "snapshot_keep_bytes"),
+        ([HALF, Unavailable("")] * 3, "a new leader has replaced entries of a:1"),
         ([BackupChunk("id", HALF.data, 90)], "truncated"),
     ],
 )
