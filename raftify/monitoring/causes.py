@@ -88,7 +88,12 @@ def with_causes(
         if named.isdisjoint(ends):
             of_links.setdefault(ends, problem)
     clocks = [problem for problem in views.values() if problem.kind is ProblemKind.CLOCK]
-    found = [*causes.values(), *of_links.values(), *rest, *clocks, *_slow_cluster(reports)]
+    # Most problems of links have no `node_id`, so only the name tells them apart.
+    bad_links = [
+        replace(problem, name="-".join(map(str, sorted(ends))))
+        for ends, problem in of_links.items()
+    ]
+    found = [*causes.values(), *bad_links, *rest, *clocks, *_slow_cluster(reports)]
     return sorted(found, key=lambda p: (p.is_warning, p.kind is not ProblemKind.NO_LEADER))
 
 

@@ -465,10 +465,10 @@ class Observations:
                 continue
             if self._report_at(address) is None:
                 text = f"{address} belongs to another cluster: correct the address"
-                yield Problem(ProblemKind.OTHER_CLUSTER, text)
+                yield Problem(ProblemKind.OTHER_CLUSTER, text, name=address)
             elif not result.membership.peers and address not in emptied:
                 text = f"the node at {address} has not joined yet{_waiting(result)}"
-                yield Problem(ProblemKind.JOINING, text)
+                yield Problem(ProblemKind.JOINING, text, name=address)
 
     def _is_emptied(self, node_id: int) -> bool:
         """For a member without a report: return True if a new node answers at its address.

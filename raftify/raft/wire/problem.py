@@ -123,7 +123,8 @@ class Problem:
         seconds: the time since the problem began; None if that is unknown. It is an age, because
             the clock of the reader can differ.
         name: tells problems of one kind apart. It is the name that a program has chosen, or the
-            name of a large field.
+            name of a large field. In the status of a cluster, it can also be the ends of a link, as
+            in "1-3", or the address of a node that is not a member.
         is_degradation: the comparison with other members has found the problem. For example, a
             degraded disk is much slower than the disks of other members, but may still work.
     """

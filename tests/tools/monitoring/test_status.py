@@ -89,6 +89,26 @@ def test_a_lag_with_a_known_cause_has_no_line_of_its_own(kind: str) -> None:
 LINK = degraded("link", 1, other_id=3)
 
 
+def test_each_link_has_its_own_start() -> None:
+    observed = observe(report(1, degraded=[LINK]))
+    assert [problem.seconds for problem in observed.status(0).problems] == [5]
+    links = [degraded("link", 1, other_id=2, seconds=2), LINK | {"seconds": 65}]
+    observed.record("n:1", report(1, degraded=links), 60)
+    for now in (60, 61):
+        assert [problem.seconds for problem in observed.status(now).problems] == [now - 58, now + 5]
+
+
+def test_each_address_of_another_cluster_has_its_own_start() -> None:
+    observed = Observations(["n:1", "n:2", "n:3", "x:1", "y:1"])
+    for i in (1, 2, 3):
+        observed.record(f"n:{i}", report(i), 0)
+    observed.status(0)
+    for now, address in ((10, "x:1"), (30, "y:1")):
+        observed.record(address, report(1, cluster_fingerprint="b"), now)
+        problems = observed.status(now).problems
+    assert [(p.kind, p.seconds) for p in problems] == [("other cluster", 20), ("other cluster", 0)]
+
+
 @pytest.mark.parametrize(
     ("views", "changes", "expected"),
     [
