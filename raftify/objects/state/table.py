@@ -69,7 +69,8 @@ class Table(MutableMapping[K, V]):
       deleted since.
 
     Raises:
-        TypeError: a key does not match the type hint.
+        TypeError: a key does not match the type hint. Only an assignment checks the values of a
+            `Literal`, so that the keys of an earlier release can be read and deleted.
         ConfigError: a new key is too long, or the table or one of its iterators is used after its
             command or read.
     """
@@ -131,6 +132,7 @@ class Table(MutableMapping[K, V]):
 
     def __setitem__(self, key: K, value: V, /) -> None:
         packed = self._pack(key)
+        self._keys.check_literals(key)
         if len(packed) > MAX_KEY_BYTES:
             size = len(self._field.prefix)
             raise ConfigError(

@@ -17,6 +17,8 @@ Invariants:
 - Equal keys have equal bytes. A `datetime` with a zone therefore returns in UTC.
 - No encoded key is a prefix of another one of the same type. So tuples sort item by item, and all
   tuples with the same first items are one range.
+- Only `check_literals` compares a key with the values of a `Literal`. The other methods accept any
+  value of that type: an earlier release can have stored it, and a bound or a prefix is not a key.
 - The bytes do not say which type they have. Decoding needs the hint, or the stored `KeyLayout`.
 """
 
@@ -75,6 +77,8 @@ class _Part(NamedTuple):
     #: Takes the bytes and an offset. Returns the key and the offset after it.
     unpack: Callable[[bytes, int], tuple[Any, int]]
     parts: tuple[_Part, ...] = ()
+    #: The values of a `Literal`. Empty for other hints.
+    literals: tuple[object, ...] = ()
 
 
 def _pack_bytes(key: bytes) -> bytes:
@@ -157,6 +161,19 @@ def _pack(part: _Part, key: object) -> bytes:
     return part.pack(key)
 
 
+def _has_literals(part: _Part) -> bool:
+    return bool(part.literals) or any(map(_has_literals, part.parts))
+
+
+def _check_literals(part: _Part, key: Any) -> None:
+    """Raise ValueError if `key`, which has the right type, has a value that a `Literal` lacks."""
+    if part.literals and key not in part.literals:
+        expected = " or ".join(map(short_repr, part.literals))
+        raise ValueError(f"expected {expected}, not {short_repr(key)}")
+    for position, item_part in enumerate(part.parts):
+        _check_literals(item_part, key[position])
+
+
 def _tuple_part(kind: type, parts: list[_Part], names: Sequence[str] = ()) -> _Part:
     def pack(key: tuple[Any, ...]) -> bytes:
         if len(key) != len(parts):
@@ -196,7 +213,7 @@ def _part_of(declared: Any, place: str) -> _Part:
     if get_origin(hint) is tuple and arguments and ... not in arguments:
         return _tuple_part(tuple, [_part_of(argument, place) for argument in arguments])
     if get_origin(hint) is Literal and len({*map(type, arguments)}) == 1:
-        return _part_of(type(arguments[0]), place)
+        return _part_of(type(arguments[0]), place)._replace(literals=arguments)
     if isinstance(hint, type):
         hint = real_class(hint)
         if (part := _SIMPLE.get(hint.__name__)) and part.kind is hint:
@@ -242,13 +259,25 @@ class KeyCodec:
         self.hint, self.place = hint, place
         self._part = _stored_part(hint) if isinstance(hint, KeyLayout) else _part_of(hint, place)
         self.layout = self._part.layout
+        self._has_literals = _has_literals(self._part)
 
     def pack(self, key: object) -> bytes:
-        """Return the bytes of `key`. Raise TypeError if it does not match the hint."""
+        """Return the bytes of `key`. Raise TypeError if it has another type than the hint."""
         try:
             return _pack(self._part, key)
         except (ValueError, OverflowError, KeyError) as error:
-            raise TypeError(f"{self.place}: invalid key {short_repr(key)}: {error}") from None
+            raise self._invalid_key(key, error) from None
+
+    def check_literals(self, key: object) -> None:
+        """Raise TypeError if a `Literal` in the hint excludes `key`, which `pack` has accepted."""
+        if self._has_literals:
+            try:
+                _check_literals(self._part, key)
+            except ValueError as error:
+                raise self._invalid_key(key, error) from None
+
+    def _invalid_key(self, key: object, error: Exception) -> TypeError:
+        return TypeError(f"{self.place}: invalid key {short_repr(key)}: {error}")
 
     def unpack(self, data: bytes, offset: int = 0) -> Any:
         """Return the key that begins at `offset`, or raise MalformedMessage."""

@@ -7,7 +7,7 @@ import tracemalloc
 from collections.abc import Callable
 from functools import partial
 from random import Random
-from typing import Any
+from typing import Any, Literal
 
 import pytest
 from msgspec import msgpack
@@ -233,3 +233,39 @@ def test_a_read_needs_constant_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_command_can_read_any_number_of_immutable_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "MAX_TOUCHED_RECORDS", 10)
     assert filled("numbers", 100, 1).call(lambda s: sum(s.numbers.values())) == 100
+
+
+class Wide(Scripted):
+    letters: Table[Literal["a", "bc", "zzz"], int]
+    pairs: Table[tuple[str, tuple[Literal[1, 2, 3], int]], int]
+
+
+class Narrow(Scripted):
+    letters: Table[Literal["a", "bc"], int]
+    pairs: Table[tuple[str, tuple[Literal[1, 2], int]], int]
+
+
+@pytest.mark.parametrize(
+    ("code", "message"),
+    [
+        ("s.letters['zzz'] = 1", "Narrow.letters: invalid key 'zzz': expected 'a' or 'bc'"),
+        ("s.letters.setdefault('zzz', 1)", "invalid key 'zzz'"),
+        ("s.pairs['a', (3, 0)] = 1", "expected 1 or 2, not 3"),
+    ],
+)
+def test_a_written_key_must_match_its_literal(code: str, message: str) -> None:
+    with pytest.raises(CommandFailed, match=f"TypeError.*{message}"):
+        Store(Narrow).execute(code)
+
+
+def test_a_key_that_a_literal_no_longer_has_can_be_read_and_deleted() -> None:
+    wide, store = Store(Wide), Store(Narrow)
+    wide.execute("s.letters['zzz'] = s.pairs['a', (3, 0)] = 1")
+    store.view = store.records = wide.records
+    store.execute("s.letters['bc'] = s.pairs['a', (2, 0)] = 2")
+    assert store.read(lambda s: (s.letters["zzz"], [*s.letters])) == (1, ["bc", "zzz"])
+    assert store.read(lambda s: [*s.letters.scan("b", "c")]) == [("bc", 2)]
+    assert store.read(lambda s: [*s.letters.with_prefix("b")]) == [("bc", 2)]
+    assert store.read(lambda s: [*s.pairs.with_prefix("a", (3, 0))]) == [(("a", (3, 0)), 1)]
+    store.execute("del s.letters['zzz']; s.pairs.delete_range(('a', (3, 0)), ('a', (9, 0)))")
+    assert store.read(lambda s: ([*s.letters], [*s.pairs])) == (["bc"], [("a", (2, 0))])
