@@ -194,7 +194,7 @@ class EtcdCall:
         with suppress(operations.ResultTooLarge):
             # Each client has only one call in the queue of `large_reads`, so that a client with
             # many reads cannot delay the other clients for long.
-            async with self.context.turn:
+            async with self.context.caller_lock:
                 await self.context.yield_to_new_calls()
                 async with member.large_reads:
                     size = ResultSize(config.max_grpc_message_bytes)

@@ -81,7 +81,9 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tup
         # The write is a separate task, because the cleanup needs its result after a cancellation.
         await asyncio.wait([adding])
         own, holder = (result.kvs[0] for result in adding.result().results[1:])
-        return own, own.mod_revision if own == holder else await _wait_for_turn(call, name, own)
+        return own, own.mod_revision if own == holder else await _wait_for_predecessors(
+            call, name, own
+        )
     except BaseException:
         # Delete the key. If that fails, the key ends with its lease.
         with suppress(RaftifyError):
@@ -102,7 +104,7 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tup
         raise
 
 
-async def _wait_for_turn(call: EtcdCall, name: bytes, own: StoredKey) -> int:
+async def _wait_for_predecessors(call: EtcdCall, name: bytes, own: StoredKey) -> int:
     """Wait until `own` is the oldest key of the lock, and return the revision of that read.
 
     Raises etcd's status for an expired session if `own` is deleted first.

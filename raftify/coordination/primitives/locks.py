@@ -96,7 +96,7 @@ class Lock(LeaseManager[Lease]):
             try:
                 if position.blockers or not lease._is_valid():
                     async with limit.applied(), lease._until_lost():
-                        await self._wait_for_turn(lease, position)
+                        await self._wait_for_predecessors(lease, position)
             except BaseException:
                 lease._release("unused")
                 # Wait briefly, so that the key is usually gone when the caller gets the exception.
@@ -125,7 +125,7 @@ class Lock(LeaseManager[Lease]):
                 "held the lock at the same time"
             )
 
-    async def _wait_for_turn(self, lease: Lease, position: LockPosition | None) -> None:
+    async def _wait_for_predecessors(self, lease: Lease, position: LockPosition | None) -> None:
         """Wait until the contender is a holder. End `lease` if its key was deleted."""
         while position and position.blockers:
             await self._connection.next_events(*position.blockers, position.revision)

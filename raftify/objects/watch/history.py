@@ -123,7 +123,7 @@ class ChangeHistory:
         self._lock = Lock()
         #: A watch holds this lock for one step, so only one watch decodes in each iteration of the
         #: event loop. Hundreds of steps in one iteration would delay the heartbeats.
-        self._turn = asyncio.Lock()
+        self._decode_lock = asyncio.Lock()
         self._entries: list[_Recent] = []
         self._bytes = 0
         #: Exists while a watch waits, so that `apply` does not wake the event loop otherwise.
@@ -246,7 +246,7 @@ class ChangeHistory:
         Return the head of the history, and a list with the one update. The caller pops the update
         when it yields it, so that no variable keeps it in memory.
         """
-        async with self._turn:
+        async with self._decode_lock:
             head, last, entries = self._read(after, request.cluster_uid)
             decoded = [
                 transaction

@@ -72,7 +72,7 @@ def call_on(store: Store) -> EtcdCall:
     node.raft.services().config = Config()
     member = EtcdMember(node, Mock())
     member.identity = dict  # type: ignore[method-assign]
-    return EtcdCall(member, AsyncMock(turn=asyncio.Lock()), None)
+    return EtcdCall(member, AsyncMock(caller_lock=asyncio.Lock()), None)
 
 
 NESTED = pb.TxnRequest(
@@ -169,7 +169,7 @@ async def test_a_large_read_does_not_wait_for_all_those_of_another_caller() -> N
     node = Mock(read=AsyncMock(side_effect=ResultTooLarge("")), stale=lambda: Mock(read=read))
     node.raft.services().config = Config()
     member = EtcdMember(node, Mock())
-    flood, other = (EtcdCall(member, AsyncMock(turn=asyncio.Lock()), None) for _ in range(2))
+    flood, other = (EtcdCall(member, AsyncMock(caller_lock=asyncio.Lock()), None) for _ in range(2))
     floods = (flood.read(Mock(), write) for _ in range(50))
     await asyncio.gather(*floods, other.read(regular := Mock(), write))
     assert order.index(regular) == 1

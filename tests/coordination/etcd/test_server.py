@@ -314,15 +314,15 @@ async def test_a_cancelled_repetition_keeps_a_lock_that_the_first_call_has_got(
     await server.start()
     held = await server.call("Lock", pb.LockRequest(name=b"a"))
     stream, is_slow = await server.watch(), asyncio.Event()
-    wait_for_turn = election._wait_for_turn
+    wait_for_predecessors = election._wait_for_predecessors
 
     async def slow_repetition(call: Any, name: bytes, own: Any) -> int:
         if own.version > 1:
             is_slow.set()
             await asyncio.Event().wait()
-        return await wait_for_turn(call, name, own)
+        return await wait_for_predecessors(call, name, own)
 
-    monkeypatch.setattr(election, "_wait_for_turn", slow_repetition)
+    monkeypatch.setattr(election, "_wait_for_predecessors", slow_repetition)
     first = server.call("Lock", pb.LockRequest(name=b"a"))
     own = (await stream.read()).events[0].kv
     second = server.call("Lock", pb.LockRequest(name=b"a", lease=own.lease))

@@ -98,7 +98,7 @@ class GrpcCall:
         self.keep = call.keep
         #: A lock that all calls of one caller share. Hold it while waiting for a resource that all
         #: callers share. Each caller then has only one call in the queue for that resource.
-        self.turn = call.account.turn
+        self.caller_lock = call.account.caller_lock
         #: A semaphore that all calls of one caller share. A stream holds it for each write that it
         #: runs concurrently, because the writes of other callers wait behind those writes.
         self.writes = call.account.writes

@@ -119,8 +119,8 @@ class _Account:
     #: The calls that wait for a reservation, oldest first: the future that wakes the call, the
     #: call, and the seconds for which its reservation will last.
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
-    #: See `GrpcCall.turn`.
-    turn: asyncio.Lock = field(default_factory=asyncio.Lock)
+    #: See `GrpcCall.caller_lock`.
+    caller_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     #: Lets only one call of this caller wait for `ClientBudget.large_response`, or hold it.
     large_response: asyncio.Lock = field(default_factory=asyncio.Lock)
     writes: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_STREAM_WRITES))
