@@ -3,7 +3,8 @@
 `interface.py` is the contract with the node, and `grpc_transport.py` implements it. `outgoing/`
 makes calls, and `incoming/` answers them. Both follow the rules in `protocol/`, and use the
 channels and certificates of `connection/`. `services.py` lets a program add gRPC methods to the
-port of its node, and `http_listener.py` opens the HTTP ports.
+port of its node, and `http_listener.py` opens the HTTP ports. The function `connect` in this file
+gives a client a connection to one node.
 """
 
 from __future__ import annotations

@@ -6,20 +6,25 @@ heartbeats to other peers. So each peer has a `PeerStream` with a separate queue
 such as forwarded proposals.
 
 For incoming calls there is one server on the client port, and optionally a second one on the peer
-port, which clients cannot fill with connections. Both share one `ClientBudget`. Before a server
-binds its port, `resolve_own_address` tests the address, because gRPC does not report why binding
-fails. If the host name is unknown, the start waits and logs warnings: a name server can learn the
-name of a new machine after its program has started.
+port. Each has a separate limit for connections, so clients that fill the client port cannot lock
+out the members. `incoming/server.py` has the handlers. Both servers share one `ClientBudget`, which
+limits the calls and the bytes of clients.
 
-For example, `update_peers` reports a new address for node 3. The old stream gets
-`Config.request_timeout` to send its queue in the background, and a new stream takes all further
-messages. If node 3 connects to this node, the stream to node 3 learns of it, and can reconnect
+`start` checks the TLS settings, and begins the daily check for expiring certificates. Before a
+server binds its port, `resolve_own_address` tests the address, because gRPC does not report why
+binding fails. If the host name is unknown, or has no address of this machine, the start waits and
+logs warnings: a name server can learn the name of a new machine after its program has started.
+
+For example, `update_peers` reports a new address for node 3. A new stream takes all further
+messages. If the old stream is connected, it gets `Config.request_timeout` to send its queue in the
+background. If node 3 connects to this node, the stream to node 3 learns of it, and can reconnect
 without its remaining delay.
 
 Invariants:
 
 - A transport is started once. There is at most one current stream for each peer.
-- `send` never waits. It drops a message to a node that `update_peers` has not named.
+- `send` never waits. It drops a message to a node that `update_peers` has not named. For a
+  snapshot, the node then gets a report of failure.
 - No port outside loopback is opened without TLS, a secret, or `insecure=True`.
 - `stop` first closes the outgoing connections, and then the servers.
 """

@@ -3,11 +3,15 @@
 The console, the routes for monitoring and the gateway of the etcd API use aiohttp. The server of
 asyncio can neither limit its connections nor reload certificates. So this module accepts the
 connections itself, runs each TLS handshake with the current certificates, and passes the connection
-to aiohttp.
+to aiohttp. It does not check who the caller is; a handler must do that.
 
-At the limit, `listen` closes each new connection, so the clients of a gateway keep their streams.
-`serve_app` closes the oldest connection instead. For example, a program holds 128 idle connections
-to the monitoring port. A liveness probe still gets an answer, so the node is not restarted.
+The gateway uses `listen`, with the TLS settings of its node. At the limit of connections, `listen`
+by default closes each new connection, so the clients of a gateway keep their streams.
+
+The console and the routes for monitoring use `serve_app`, which has no TLS and a limit of 128
+connections. At that limit it closes the oldest connection. For example, a program holds 128 idle
+connections to the monitoring port. A liveness probe still gets an answer, so the node is not
+restarted.
 """
 
 from __future__ import annotations

@@ -1,13 +1,22 @@
 """The interfaces between a node and its transport, and the roles of callers.
 
 `Transport` is implemented by gRPC, by the in-process network for tests, and by the simulation. A
-transport delivers messages and snapshots and has no other knowledge of Raft.
+transport delivers Raft messages and snapshots between nodes. It also carries requests, such as
+proposals and membership changes, and checks with the node whether their caller may make them. The
+rules for that are in `protocol/`.
 
-The node calls `Transport` to send, and the transport calls the node's `PeerService` for all that
-arrives. `NodeApi` has the requests that a node answers. It is the same for the local node and for a
-`RemoteNode`, so a request can be passed to either. `LeaderApi` passes a request to the current
-leader. `Handshake` identifies a calling node, and `VerifiedCaller` is the result of checking a
-caller.
+- The node calls `Transport` to send messages, and to connect to another node.
+- The transport calls the node's `PeerService` to check a caller, to deliver messages and requests,
+  and to report failures and the results of snapshot transfers.
+- `NodeApi` has the requests that a node answers. It is the same for the local node and for a
+  `RemoteNode`, so a request can be passed to either. `LeaderApi` passes a request to the current
+  leader.
+- `Handshake` is what a calling node says about itself. `VerifiedCaller` is the result of checking a
+  caller, with its `CallerRole`.
+- `Health` has the results of the node's three health checks.
+
+The module consists almost only of declarations. Its one check is `check_cluster_uid`, which rejects
+a caller from another cluster with the same name.
 """
 
 from __future__ import annotations
@@ -48,7 +57,7 @@ class Handshake:
         cluster_uid: see `Membership.cluster_uid`; empty until known.
         feature_level: `Membership.feature_level` of the caller. The receiver must support it.
         max_feature_level: the highest level that the caller's release supports.
-        sender_proof: shows that the caller has its own store id.
+        sender_proof: shows that the caller has the store id that belongs to `from_id`.
         receiver_proof: shows that the caller knows the receiver's store id.
         from_name: the machine name in the caller's certificate. It is not sent: the transport of
             the receiver sets it.
@@ -92,8 +101,8 @@ class NodeApi(Protocol):
     def applied_index(self) -> int:
         """The last entry that the node's state machine has applied.
 
-        For a remote node, the value in its last response to a proposal, which is at least the index
-        of that entry.
+        For a remote node, this is the value that it sent with its latest results of proposals. The
+        value is at least the index of each proposal that has succeeded.
         """
         ...
 
@@ -328,7 +337,14 @@ class LeaderApi(Protocol):
 class Health(NamedTuple):
     """The results of the health checks: the reason why a check fails, or "" if it passes.
 
-    A check passes only if the checks before it pass.
+    A check passes only if the checks before it pass. `node/status/readiness.py` computes them.
+
+    Attributes:
+        alive: passes until the node has ended, also while it starts.
+        leader: passes if the node runs and is in contact with a leader, so a follower can pass. The
+            leader itself needs contact with a quorum.
+        caught_up: passes if the node has finished joining, and has recently applied all entries
+            that the leader had committed.
     """
 
     alive: str
@@ -337,10 +353,11 @@ class Health(NamedTuple):
 
 
 class PeerService(Protocol):
-    """The methods of a node that its transport calls. It has no relation to `Service`.
+    """The methods of a node that its transport calls.
 
     `api` and `leader` answer the calls of clients and members. The other methods check callers,
-    receive Raft messages and snapshots, and report the results of sending.
+    receive Raft messages and snapshots, and report the results of sending. Despite its name, this
+    is not a `Service`, which is the code of a program that handles requests on a node.
     """
 
     @property
@@ -420,7 +437,7 @@ class PeerService(Protocol):
         ...
 
     def report_damaged_snapshot(self, snapshot: Snapshot, error: Exception) -> None:
-        """This node's file of `snapshot` is damaged, so it needs a new snapshot."""
+        """Report that this node's file of `snapshot` is damaged, so that it takes a new one."""
         ...
 
     def open_snapshot(self, snapshot: Snapshot) -> BinaryIO | None:
@@ -436,7 +453,7 @@ class PeerService(Protocol):
 
 
 class Transport(ABC):
-    """Delivers messages between nodes. All methods are called on the event loop's thread."""
+    """Carries the messages and the calls of a node. Its methods run on the event loop's thread."""
 
     @property
     def listen_addresses(self) -> Sequence[str]:
@@ -448,7 +465,10 @@ class Transport(ABC):
 
     @abstractmethod
     async def start(self, service: PeerService) -> None:
-        """Listen for calls and pass them to `service`. The node cancels the call when it stops.
+        """Listen for calls and pass them to `service`. Return when the transport listens.
+
+        This can take long, for example while the node's host name is unknown. If the node is
+        stopped meanwhile, it cancels `start`.
 
         Raises:
             AddressInUse: another program uses the port.
@@ -492,7 +512,8 @@ class CallerRole(StrEnum):
 
     #: A node in the membership that has proved its store id.
     MEMBER = "member"
-    #: A node that is not in the membership. It can ask for the leader and ask to join.
+    #: A machine that has a member certificate, but is not in the membership. It can ask for the
+    #: leader and ask to join.
     NON_MEMBER = "non-member"
     ADMINISTRATOR = "administrator"
     CLIENT = "client"
@@ -501,7 +522,10 @@ class CallerRole(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class VerifiedCaller:
-    """The verified facts about a caller. Without TLS, each caller is an administrator.
+    """The verified facts about a caller.
+
+    A caller whose handshake proves that it is a member has the role "member", also without TLS.
+    Without TLS, each other caller is an administrator.
 
     Attributes:
         machine_name: the name in a member certificate; empty for other callers.

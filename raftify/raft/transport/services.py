@@ -4,7 +4,11 @@ Provisional: a minor release can change this module.
 
 `Raft.services` returns the `GrpcRouter`, whose `serve` adds methods. They have the TLS settings,
 roles and limits of the node. `serve_gateway` opens an HTTP port for the same methods, and
-`run_stream` calls one of them from another process.
+`run_stream` opens a bidirectional stream to one of them from another process. `decode_protobuf`
+decodes a message, optionally with a limit for its fields.
+
+This module is the entry point for the upper layers. Most of its names are imported from
+`incoming/services.py`, which explains how a call is served.
 """
 
 from __future__ import annotations

@@ -10,18 +10,20 @@ Our users should get mutual TLS without running a public key infrastructure. The
   `raftify-cli certs`.
 
 The role of a certificate is in its DNS name. For example, `Authority.issue("db1", "member")`
-creates a certificate for "db1." followed by the domain for members in `ROLE_DOMAINS`. It stores a
-copy in authority/issued/, and writes ca.pem, crl.pem, key.pem and cert.pem to db1/. `revoke("db1")`
-finds the copies, and writes a new revocation list to all such directories. The operator copies the
-files to the machines.
+creates a certificate for "db1.member.raftify". It stores a copy in authority/issued/, and writes
+ca.pem, crl.pem, key.pem and cert.pem to db1/. `revoke("db1")` finds the copies, and writes a new
+revocation list to the directories of all names that this authority has issued. The operator copies
+the files to the machines.
 
-The module also reads certificates and revocation lists for `tls.py` and `trust.py`. Import it only
-when it is used, so that a program without TLS does not load cryptography.
+The module also reads certificates and revocation lists for `tls.py` and `trust.py`, which use them
+for connections and decide about callers. Import it only when it is used, so that a program without
+TLS does not load cryptography.
 
 Invariants:
 
-- `Authority` can revoke each certificate that it has issued. A certificate from a secret becomes
-  invalid only by its expiry, or by a change of the secret.
+- `Authority` can revoke each certificate that it has issued. A certificate from a secret cannot be
+  revoked; a change of the secret makes it invalid. The files of `issue_from_secret` also expire,
+  but the certificate of `issue_to_holder` does not.
 - The certificates of a name that `Authority` has issued and not revoked have the same role.
 - Each file is replaced atomically, and only its owner can read it.
 """

@@ -3,7 +3,7 @@
 The defaults of gRPC do not suit Raft. A dead connection is noticed only after minutes, and the
 delay between two attempts to connect grows to two minutes. The options in this module detect a dead
 connection within 5 s, keep the delays short, and limit the connections, calls and buffers of a
-server.
+server. The module also computes the largest payload of a message.
 
 A failed gRPC call does not show whether its request was sent. So `Dialer` connects first, and
 returns a stub only for a ready channel. For example, a client proposes while node 2 is down.
@@ -11,15 +11,18 @@ returns a stub only for a ready channel. For example, a client proposes while no
 client can safely try node 3. With TLS, `Dialer` also uses replaced certificate files, and checks
 the revocation list.
 
-gRPC's threads do not survive a fork. The module therefore tracks all channels and servers of the
-process. If all are closed, a fork waits for up to about two seconds until these threads have ended,
-so that the child can use gRPC. If one still exists at the fork, the child gets a ConfigError at its
-first channel or server, instead of calls that hang.
+gRPC's threads do not survive a fork. The module therefore tracks the channels and servers that it
+creates. If none is in use any more, a fork waits for up to about two seconds until these threads
+have ended, so that the child can use gRPC. If one still exists at the fork, the child gets a
+ConfigError at its first channel or server, instead of calls that hang. The module also sets
+GRPC_ENABLE_FORK_SUPPORT=0 in the environment, unless the variable is set, because gRPC's fork
+handlers can crash child processes.
 
 Invariants:
 
-- Each channel and server is created by `open_channel` or `create_server`. They apply the checks for
-  forks, and the workarounds for slow event loops (`wakeups.py`) and, for channels, for gevent.
+- raftify creates each channel and server with `open_channel` or `create_server`. They apply the
+  checks for forks, and the workarounds for slow event loops (`wakeups.py`) and, for channels, for
+  gevent.
 - A `Dialer` runs at most one attempt to connect at a time. An attempt continues if its callers time
   out or are cancelled.
 - Two channels never share a TCP connection, so a snapshot cannot delay heartbeats.

@@ -1,9 +1,9 @@
 """Converts errors to gRPC statuses and back, and finds the causes of connection failures.
 
-A gRPC status has too few codes to tell a caller whether it may repeat a request. So a node sends
-each error twice: as a status for any client, and as an encoded RaftifyError in the trailing
-metadata. Our clients raise that typed error. If it is missing, gRPC itself has ended the call, and
-`error_of_call` derives an error from the code.
+A gRPC status has too few codes to tell a caller whether it may repeat a request. So a node sends a
+RaftifyError twice: as a status for any client, and in encoded form in the trailing metadata. Our
+clients raise that typed error. If it is missing, for example because gRPC itself has ended the
+call, `error_of_call` derives an error from the code.
 
 For example, a connection breaks during a call, and the code is UNAVAILABLE. For a query, the error
 is PeerUnreachable, and the caller can repeat the query. For a proposal, the error is
@@ -14,8 +14,8 @@ text against known patterns, and returns an error that tells the operator what t
 `finish_writing` and `final_status` keep the status of a stream that the other end has ended during
 a write, which grpc.aio would lose.
 
-Invariant: if the connection fails during a mutation, `error_of_call` never returns an error that
-promises that the request had no effect.
+Invariant: if the connection fails during a call that can change something (`is_mutation`),
+`error_of_call` never returns an error that promises that the request had no effect.
 """
 
 from __future__ import annotations

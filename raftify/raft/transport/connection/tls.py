@@ -3,21 +3,25 @@
 Certificates expire, and a node must not need a restart for a new one. So each new connection asks
 `files_of(tls).current()` for the certificates. That method compares the time, the size and the
 inode of the files with those of the last read, and reads the files again after a change. Existing
-connections keep their certificates.
+connections keep their certificates. `channel_credentials`, `server_credentials` and
+`server_context` (for HTTP) build the credentials. Roles and the revocation list are the subject of
+`trust.py`.
 
 An operator replaces the files one after the other. For example, key.pem is new while cert.pem is
 still old, so the two do not match. `current` logs a warning and returns the previous contents. When
 cert.pem is new, too, `current` returns the new contents with a higher `Pem.version`. A server uses
-them from its next handshake on, and a `Dialer` sees from the version that it needs a new channel.
+them from its next handshake on. When a `Dialer` next connects, it sees from the version that it
+needs a new channel.
 
-With a secret there are no files: `SecretCertificates` derives the certificates in memory.
-`CertificateExpiryMonitor` logs a warning each day from 14 days before a certificate expires.
+With a secret there are no files: `SecretCertificates` derives the certificates in memory, and they
+never expire. For files, `CertificateExpiryMonitor` logs a warning each day from 14 days before a
+certificate expires.
 
 Invariants:
 
 - After the first successful read, `current` raises no error for missing or invalid files.
 - `Pem.version` increases with each reload, and only then.
-- The key of a certificate from a secret is never written to a disk.
+- The key that `SecretCertificates` creates for this process is never written to a disk.
 """
 
 from __future__ import annotations

@@ -3,18 +3,24 @@
 TLS proves only that an authority has signed a certificate. `identify` derives the caller's role
 from the DNS names in the certificate. A holder of the cluster's secret is an administrator. A
 member certificate gives a machine name and the role "non-member"; the node grants more after it has
-checked its membership. Other names are compared with the patterns in `TlsConfig`.
+checked its membership. Other names are compared with the patterns in `TlsConfig`. If no pattern
+matches, the caller is refused if `client_names` is set. Otherwise it is a client, or an
+administrator if `admin_names` is empty, too.
 
-gRPC for Python has no support for revocation lists, so this module checks them after TLS has
-verified the signature. A server gets the caller's certificate from gRPC. But gRPC does not show a
-client the certificate of the server. For example, node 1 connects to node 2. `verify_server` first
-opens a separate TLS connection, and checks the certificate of node 2 against the list. Each member
-certificate of our authority has a DNS name that no other certificate has. The gRPC channel then
-requires this name, so a server with a revoked certificate cannot take the second connection.
+gRPC for Python has no support for revocation lists, so if `TlsConfig.crl` is set, this module
+checks the list after TLS has verified the signature. A server gets the caller's certificate from
+gRPC. But gRPC does not show a client the certificate of the server. For example, node 1 connects to
+node 2. `verify_server` first opens a separate TLS connection, and checks the certificate of node 2
+against the list. Each member certificate of our authority has a DNS name that no other certificate
+has. The gRPC channel then requires this name, so a server with a revoked certificate cannot take
+the second connection. A certificate of another authority usually has no such name, and lacks this
+protection.
+
+`uses_tls` tests whether a server speaks TLS, so that a client without TLS gets a helpful error.
 
 Invariants:
 
-- A DNS name with a wildcard gives no role and no machine name.
+- A DNS name with a wildcard is ignored: it matches no pattern, and names no machine.
 - A certificate that names several machines is refused.
 - The revocation list is read at most once a second. An invalid new file leaves the old list in use.
 """

@@ -6,10 +6,15 @@ full, and the thread waits until it is almost empty. That takes about 200 iterat
 call or stream of the process continues. If the program blocks each iteration for 50 ms, all streams
 stop for 10 s.
 
-gRPC has no option for this. So `reading_all_wakeups` replaces `loop.add_reader` while gRPC
-registers its reader, and wraps that reader. In each iteration, the wrapper counts the waiting
-bytes, and calls gRPC's reader once for each. At the end of the block, the loop has its original
-`add_reader` again.
+gRPC has no option for this. So `channel.py` creates each channel and server inside the context
+manager `reading_all_wakeups`. It replaces `loop.add_reader` for that time, and so wraps the reader
+that gRPC registers. In each iteration, the wrapper counts the waiting bytes, and calls gRPC's
+reader once for each. After the `with` statement, the loop has its original `add_reader` again, and
+the wrapper stays in use.
+
+gRPC registers its reader only with its first object on an event loop. So the workaround has no
+effect if the program has used `grpc.aio` on that loop before. It also has none if the loop does not
+allow `add_reader` to be replaced, or if other code has replaced it already.
 """
 
 from __future__ import annotations
@@ -20,18 +25,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final
 
-#: The number of bytes that one iteration reads at most. The socket holds fewer, because Linux
-#: counts about 750 bytes of its buffer for each byte that is sent alone.
+#: The largest number of wakeups, one byte each, that one iteration reads. This is enough to empty
+#: the socket: Linux charges its buffer about 750 bytes for each write, so a buffer of the default
+#: size is full after about 280 wakeups.
 _MAX_WAKEUPS: Final = 1024
 
 
 @contextmanager
 def reading_all_wakeups() -> Iterator[None]:
-    """Wrap the reader that gRPC registers in this block. Create each channel and server in it.
-
-    gRPC registers the reader when it creates its first object on an event loop. So the block has no
-    effect if the program has used `grpc.aio` on this event loop before.
-    """
+    """Wrap a reader that gRPC registers during the `with` statement. Create gRPC objects in it."""
     loop: Any = None
     with suppress(RuntimeError):
         loop = asyncio.get_running_loop()

@@ -5,21 +5,26 @@ runs. A caller without rights could occupy memory, or send its request slowly fo
 `DecodeErrorInterceptor` serves each unary RPC of raft_service.proto as a stream with one request.
 For example, a call of Query passes these steps:
 
-1. The node checks the caller's role, and counts the call in the budget (`budget/accounts.py`).
-2. The call waits until the caller may have another forwarded query, and reserves bytes.
+1. The node checks the caller's role, and counts the call in the budget, which limits the calls and
+   the bytes of each caller (`budget/accounts.py`).
+2. A query that may be forwarded waits while its caller has too many such queries. Then the call
+   reserves bytes, as each RPC with `Rpc.has_payload` does. Other RPCs skip this step.
 3. The request must arrive within 30 s. `decode_request` checks its size and the number of its
-   fields, and only then decodes it.
+   fields, and only then decodes it. A request without payload may have 256 KiB.
 4. The handler runs, and the response counts for the budget until gRPC has sent it.
 
 An error in a step ends the call with a typed error. The streams of proposals, queries and Raft
-messages get raw bytes from the interceptor, and decode them in their handlers.
+messages get raw bytes from the interceptor, and decode them in their handlers. The methods of a
+`GrpcRouter` pass the interceptor unchanged, because the router checks their calls.
 
-Streams of peers do not use the budget. `PeerStreamLimiter` limits their number instead. A member's
-new stream replaces its oldest one, so a dead connection cannot lock the member out. Callers outside
-the membership share one limit, and their new streams are refused.
+Streams of peers do not use the budget. `PeerStreamLimiter` limits their number instead. A member
+may have four streams of messages and one of snapshots. A further stream replaces its oldest one, so
+a dead connection cannot lock the member out. Callers outside the membership share one limit for
+each kind, and at that limit a new stream is refused.
 
 `drop_references` wraps each handler against two faults of gRPC: it leaks the request of an aborted
-call, and it logs a traceback if a caller has left before its response.
+call, and it logs a traceback if a caller has left before its response. The import of this module
+adds a filter for that traceback to gRPC's logger.
 
 Invariants:
 

@@ -1,7 +1,18 @@
-"""The standard gRPC health service, grpc.health.v1.Health.
+"""The standard gRPC health service, grpc.health.v1.Health, with the methods Check and Watch.
 
-The "service" in a request selects a check. It is a field of `Health`: "alive", "leader" or
-"caught_up". The empty name means "alive", which is true for each node that answers.
+The "service" in a request selects one of the checks of `Health`:
+
+- "alive", or the empty name: SERVING for each node that answers.
+- "leader": SERVING if the node is in contact with a leader. So a follower passes, too. The leader
+  itself needs contact with a quorum.
+- "caught_up": SERVING if "leader" passes, the node has finished joining, and it has recently
+  applied all entries that the leader had committed.
+
+`node/status/readiness.py` computes the last two checks. A failed check gives NOT_SERVING, without
+its reason. Watch sends the current status, and then each change; it checks about four times a
+second. For an unknown name, Check fails with NOT_FOUND, and Watch sends SERVICE_UNKNOWN.
+
+`server.py` adds these methods to the port. A caller needs the right to read, as for a query.
 """
 
 from __future__ import annotations

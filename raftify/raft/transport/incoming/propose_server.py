@@ -3,8 +3,10 @@
 A unary call for each proposal would cost a task and a gRPC call for each entry. So a client, or a
 member that forwards, sends batches on one stream. Each item has a request id, and is an entry for
 the log or a request for the node's `Service`. One task reads the batches and passes each item to
-the node, which returns a future. A second task sends the results with their request ids. This
-"session" is only the stream; it has no relation to the sessions of `raft/sessions.py`.
+the node, which returns a future. If `server.py` gives the session a `LeaderApi`, the items go
+through it, so that a follower forwards them to the leader. A second task sends the results with
+their request ids. This "session" is only the stream; it has no relation to the sessions of
+`raft/sessions.py`.
 
 The entries of a batch are usually applied together. So only the last future of a batch gets a
 callback, which collects all results. For example, a batch has the requests 7, 8 and 9. When 9 is
@@ -12,18 +14,24 @@ done, one message carries all three results. If 9 is not done after 50 ms, the r
 are sent without it, and 9 gets a separate callback.
 
 A stream must not use unlimited memory or time. It stops reading while it has 4,096 proposals or
-`Config.max_send_queue_bytes` without a sent result, or while its caller holds much of the budget.
-gRPC's flow control then slows the client down. A large batch is passed on in parts of 256 items,
-within the caller's time slices. If the caller has no room in the budget, the items of a part that
-is not small fail with Overloaded, and a large result is replaced with OutcomeUnknown.
+`Config.max_send_queue_bytes` without a sent result, and gRPC's flow control then slows the caller
+down. A large batch is passed on in parts of 256 items. A result that is too large for a message
+becomes OutcomeUnknown.
+
+A client also has a share of the node's budget of bytes (`budget/accounts.py`) and of its time
+(`budget/slices.py`). Reading pauses while the client holds a quarter of the budget. If the client
+has used up its share, the items of a part fail with Overloaded, unless the part has at most 16
+items and 16 KiB. A large result then becomes OutcomeUnknown. Above three quarters of the budget,
+the whole stream ends with Overloaded. For a forwarding member, only the rule for large results
+applies.
 
 Invariants:
 
 - Items are passed on in the order of the stream. Results can have another order.
 - Each item gets one result or one error, unless the stream ends first.
 - The end of the stream cancels no proposal. A proposal counts for the budget until it is done.
-- The session header of a client's entry gets the verified caller as its owner. Only a member can
-  send an item in the name of another caller.
+- If a client's entry has a session header, the verified caller is written into it as the owner of
+  the session. Only a member can send an item in the name of another caller.
 """
 
 from __future__ import annotations

@@ -6,21 +6,26 @@ The stream has the same batches, tasks and flow control as the stream of proposa
 that wants this, and otherwise answers only if it leads.
 
 The difference from proposals is memory. A small query can have a large result, whose size is known
-only when the result exists. So each read first reserves bytes in the caller's budget, as a unary
-call does (decision 42). The reads that get their reservation together form a group. They start
-together, so they can share one confirmation of the leader.
+only when the result exists. So each read of a client first reserves bytes in the node's budget
+(`budget/accounts.py`), as a unary query does. Reads that a member forwards need no reservation. The
+reads that get their reservation together form a group. They start together, so they can share one
+confirmation of the leader.
 
-For example, a new client sends a batch of 500 queries. The budget has room for 8 results of the
-largest size, so a group of 8 starts. Their results are small, so the node lowers its estimate for
-this client, and the next groups are larger. Only the last read of a group has a callback. If that
-read takes more than 20 ms, the finished results are sent without it.
+For example, a new client sends a batch of 500 queries. Its share of the default budget has room for
+8 results of the largest size, so a group of 8 starts. Their results are small, so the node lowers
+its estimate for this client, and the next groups are larger. Only the last read of a group has a
+callback. If that read takes more than 20 ms, the finished results are sent without it.
 
 Invariants:
 
 - The stream never proposes, so a read-only client may open it.
 - The time for which a read waits for its reservation counts for the timeout of the read.
-- A read that gets no reservation in time, or whose result has no room, fails with Overloaded. The
-  stream continues, unless the caller holds three quarters of the budget.
+- If a read gets no reservation in time, or its client already runs too many reads, the rest of the
+  batch fails with Overloaded. A read also fails with Overloaded if its result exceeds 16 KiB and
+  has no room in the budget. The stream continues, unless a client holds three quarters of the
+  budget.
+- A result that is too large for a message fails with QueryFailed. An unexpected exception is
+  logged, and the caller does not get its text.
 - The end of the stream cancels its reads, and releases all their bytes.
 """
 

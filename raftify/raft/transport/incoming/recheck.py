@@ -5,6 +5,11 @@ administrator can revoke the certificate or block the machine. So the check is r
 A timer and a check for each of 10,000 idle streams would use a large part of a core. Therefore
 calls with equal credentials form a group, and one check decides for the whole group.
 
+`RaftServicer` (`server.py`) supplies the check, and uses the rechecker only with TLS. It runs the
+streams and all calls of a `GrpcRouter` inside `until_refused`, but not the unary RPCs of
+raft_service.proto. The check fails for a revoked certificate and for a blocked machine. A call of a
+router must also keep a role that may read.
+
 For example, a client has 5,000 watches, and its certificate is revoked. The next check of one of
 these watches fails. The rechecker cancels the tasks of all 5,000, in steps of 50 for each iteration
 of the event loop. In each task, `until_refused` replaces the cancellation with the check's error.
@@ -68,7 +73,7 @@ class CallRechecker:
 
     @contextmanager
     def until_refused(self, context: CallContext, rpc: Rpc[Any, Any] | None) -> Iterator[None]:
-        """Cancel the block when `check` raises RaftifyError, and raise that error."""
+        """Cancel the body of the `with` statement when `check` fails; raise the check's error."""
         task = asyncio.current_task()
         assert task is not None
         self._groups.setdefault(None, {})[call := _Call(task, context, rpc)] = None

@@ -7,12 +7,15 @@ open. This module connects the checks with the three kinds of calls:
   counts the stream, and confirms with initial metadata. Then batches go to `PeerService.receive`,
   and snapshots to `SnapshotReceiver`. Large batches are decoded on a thread.
 - Streams of clients and of forwarding members (ProposeStream, QueryStream). The caller needs the
-  roles of Propose or Query, and the stream counts for the budget. A `ProposeSession` or a
-  `QuerySession` serves it.
-- Unary calls. `protocol/rpcs.py` has their handlers and roles. `admission` checks the caller before
-  the request is read, and `_serve_unary` checks it again afterwards.
+  roles of Propose or Query, and the stream counts for the budget of clients (`budget/`). A
+  `ProposeSession` or a `QuerySession` serves it.
+- Unary calls. `protocol/rpcs.py` has their handlers and roles. The method `admission` checks the
+  caller before the request is read, and `_serve_unary` checks it again afterwards.
 
 The servicer also owns two `GrpcRouter`s: for the health checks, and for a program's gRPC methods.
+It decides whether a follower forwards a call to the leader. That is the default for clients, but a
+call of a node, or one with a member certificate, is not forwarded. `close` ends the streams of
+peers at once, and gives the unary RPCs and the streams of clients time to send their results.
 
 For example, node 2 opens Messages to node 1, and is removed from the cluster an hour later. Node 1
 repeats the check of the handshake for each batch, so the next batch ends the stream with

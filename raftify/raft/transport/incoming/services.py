@@ -7,19 +7,23 @@ clears. An HTTP gateway runs the same methods through `admit` and `call`. A seco
 fixed table, serves the health checks.
 
 For example, a client calls "/etcdserverpb.KV/Put". `admit` checks that the caller may read, and
-counts the call in the budget. `call` reserves bytes, reads the request, and runs the `GrpcMethod`.
-The method calls `check_writer`, writes, and returns the encoded response.
+counts the call in the budget. The budget limits the calls and the bytes of each caller
+(`budget/accounts.py`). Put is a *short* method: it is unary, and does not wait for other clients.
+So `call` first reserves bytes. Then it reads the request, and runs the `GrpcMethod`. The method
+calls `check_writer`, writes, and returns the encoded response.
 
-When the block of `serve` ends, the router refuses new calls, gives the running short calls time to
-finish, and then cancels all calls. Refused and cancelled calls get the status UNAVAILABLE.
+`serve` is a context manager. When its `async with` statement ends, the router refuses new calls,
+gives the running short calls time to finish, and then cancels all calls. Refused and cancelled
+calls get the status UNAVAILABLE, and so do calls before `serve`. While `serve` runs, an unknown
+method gets UNIMPLEMENTED.
 
 Invariants:
 
-- No method runs for a caller without the roles of Query. With TLS, a running call ends about a
-  second after its caller has lost them (`recheck.py`).
+- No method runs for a caller without the right to read, which the RPC Query requires. With TLS, a
+  running call ends about a second after its caller has lost that right (`recheck.py`).
 - The router does not know which methods write. Each method must call `check_writer` itself.
-- If the response of a write has no room, or if the caller loses its rights during a unary write,
-  the caller gets OutcomeUnknown, because the write may have taken effect.
+- If the response of a write has no room in the budget, or if the caller loses its rights during a
+  unary write, the caller gets OutcomeUnknown, because the write may have taken effect.
 - An unexpected exception of a method is logged, and the caller gets only the status INTERNAL.
 """
 
@@ -196,7 +200,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
     async def serve(
         self, methods: Mapping[str, GrpcMethod], *, gateway: str | None = None
     ) -> AsyncIterator[None]:
-        """Serve `methods` inside the block.
+        """Serve `methods` while the `async with` statement runs.
 
         At its end, new calls are refused before they have an effect. Running short calls get
         `Config.request_timeout` to finish. Then all calls are cancelled.
@@ -206,7 +210,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
             gateway: the address of `serve_gateway`. The log and `status` warn if it is insecure.
 
         Raises:
-            ConfigError: another such block is running, or `gateway` needs a protection.
+            ConfigError: `serve` is running already, or `gateway` needs a protection.
         """
         if self._methods:
             raise ConfigError("this node has further services already: add them only once")

@@ -6,15 +6,19 @@ see the message before the file is complete, because the core may then replace i
 snapshot.
 
 For example, the leader sends a snapshot at index 900. The first chunk has the message. The receiver
-checks its sender and its size, and asks the node for a `SnapshotSink`. It checks the offset and the
-checksum of each chunk, and writes the chunk on a thread. At the end, it compares the size and the
-checksum of the whole file, finishes the sink, and passes the message to the node. The receipt tells
-the leader that the file has arrived, not that the node has installed it.
+checks its sender, compares the size with `Config.max_snapshot_bytes`, and asks the node for a
+`SnapshotSink`, which writes the file. It checks the offset and the checksum of each chunk, and
+writes the chunk on a thread. At the end, it compares the size and the checksum of the whole file,
+finishes the sink, and passes the message to the node. The receipt tells the leader that the file
+has arrived, not that the node has installed it. A snapshot can also have no file; then only its
+message arrives.
 
 Invariants:
 
-- The node gets the message only if the file is complete and the sender's handshake is still valid.
-- The file of a failed or cancelled transfer is deleted.
+- The node gets the message only if the file is complete and the sender's handshake was still valid
+  after the last chunk. `server.py` checks the handshake at the start.
+- If a transfer fails or is cancelled before its file is complete, the sink is aborted, which
+  deletes the partial file.
 - One thread writes all files, so the event loop never waits for the disk, and an `abort` cannot
   overtake a `write`.
 - A transfer fails after 15 s without a chunk, or after `Config.snapshot_timeout` in total.

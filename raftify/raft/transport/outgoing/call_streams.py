@@ -1,16 +1,19 @@
 """The caller's side of the proposal stream and of the query stream to one node.
 
 A unary gRPC call for each proposal or read would cost far more than the work itself. So a caller
-keeps one stream of each kind open, and one task writes everything that waits as a batch. Each item
-gets an id, because the results arrive in any order. `ProposalStream` carries proposals, and the
-requests for a `Service`. Its subclass `QueryStream` carries reads. This module calls all of these
-items proposals. The stream opens for the first proposal, and again for the first after a failure.
+keeps one stream of each kind open, and one task writes the waiting items in batches of about 1 MiB.
+Each item gets an id, because the results arrive in any order. `ProposalStream` carries proposals,
+and the requests for a `Service`. Its subclass `QueryStream` carries reads. This module calls all of
+these items proposals. The stream opens for the first proposal, and again for the first after a
+failure.
 
 Example: proposals A and B were written with the ids 7 and 8, and C still waits in the queue. The
 result of 8 arrives and resolves the future of B. Then the connection breaks. A fails with
 `OutcomeUnknown`, because the node may have appended it. C fails with `PeerUnreachable`, because it
-was never sent, so its caller can safely try another node. On a `QueryStream`, A also fails with
-`PeerUnreachable`, because a read has no effect.
+was never sent, so its caller can safely try another node. If the node has ended the stream with a
+refusal, such as `PermissionDenied`, C gets that error instead. On a `QueryStream`, A also fails
+with `PeerUnreachable`, because a read has no effect. It gets `NodeStopped` if the node was
+stopping.
 
 Each proposal has a deadline, and the node receives the remaining time. One timer for the whole
 stream fails the late proposals: with `DeadlineExceeded` if they were sent, and with
@@ -18,8 +21,10 @@ stream fails the late proposals: with `DeadlineExceeded` if they were sent, and 
 
 Invariants:
 
-- A proposal is sent at most once. Only the caller decides on a repetition.
-- A proposal that was sent, and whose result was lost, never gets an error that means "no effect".
+- A proposal is sent at most once. Only the caller decides on a repetition. If its future is
+  cancelled while it waits in the queue, it is not sent.
+- On a `ProposalStream`, a proposal that was sent, and whose result was lost, never gets an error
+  that means "no effect".
 - Each future ends at its deadline or shortly after it, also if the node never answers.
 - A new proposal fails with `Overloaded` while the unsent ones exceed `Config.max_send_queue_bytes`.
   A proposal that is too large for one gRPC message fails alone, with `ProposalTooLarge`.

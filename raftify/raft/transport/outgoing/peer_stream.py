@@ -2,9 +2,13 @@
 
 The Raft loop must never wait for a slow or absent peer, and such a peer must not fill the memory of
 this node. So `send` only puts a message into a bounded `SendQueue`. One task for each peer
-connects, sends the handshake, and then writes the waiting messages in batches. Raft repeats what
-gets lost, so a message may be dropped. The stream then reports the peer as unreachable, and a
-leader stops sending entries ahead to that peer.
+connects, sends the handshake, and then writes the waiting messages in batches. A batch that exceeds
+the size of a gRPC message is written in pieces. Snapshots do not use this stream; see
+`snapshot_sender.py`.
+
+Raft repeats what gets lost. So `send` drops a message if the queue is full, or if the message alone
+is too large. The stream then reports the peer as unreachable, at most four times a second. A leader
+reacts with one append at a time, until the peer answers.
 
 Example: the leader queues three appends for node 2 while the previous write is still running. The
 task sends all three in one batch. Then node 2 stops, and the stream ends. `ReconnectPolicy` decides
@@ -12,14 +16,16 @@ how long the task pauses, whether the queue is cleared, and what is logged and r
 returns and connects to this node, `on_contact` shortens the current pause.
 
 The peer checks the handshake that opened the stream. If the handshake of this node changes, for
-example because it has learned the UID of its cluster, the task ends the stream and opens a new one.
-It does the same if a certificate of the connection was revoked.
+example because it has learned the UID of its cluster, the task ends the stream before its next
+batch, and opens a new one. It does the same if the peer's certificate was revoked. `close` gives a
+connected stream time to send its queue.
 
 Invariants:
 
 - Messages are written in the order of `send`, each at most once. A lost batch is not sent again.
 - Messages are written only after the peer has accepted the handshake.
-- The task ends only through `close`. After each failure, also after a bug, it connects again.
+- Until `close`, the task connects again after each failure, also after an unexpected exception in
+  an attempt.
 """
 
 from __future__ import annotations

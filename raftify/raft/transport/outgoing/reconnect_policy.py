@@ -9,16 +9,21 @@ Example: node 2 stops at 10.0 s. The stream to node 2 calls `on_connection_lost`
 and tries again after at most 0.2 s, then 0.4 s, and from then on 0.5 s. Until 11.0 s the queue
 keeps its messages, because node 2 may only be restarting. Each later failure clears the queue.
 
-A rejection or a TLS failure usually needs an operator. It clears the queue at once, and the next
-attempt follows after about one second. An error on an accepted stream also clears the queue. The
-first such error gets the short pause, because its cause may be a single damaged batch.
+A rejection of the handshake (PeerRejected) or a TLS failure usually needs an operator. It clears
+the queue at once, and the next attempt follows after about one second. PermissionDenied is
+different, because it is normal while this node joins. It counts as a lost connection, and is
+reported as a rejection only after the failures have lasted for a second.
+
+Any other error response of the peer is a *stream error*, and also clears the queue. The first gets
+a pause of at most 0.2 s, because its cause may be a single damaged batch. Another within 5 s gets
+about one second.
 
 Invariants:
 
 - Each failure leads to another attempt. The policy never gives up a peer.
 - The peer is reported as unreachable at most four times a second.
-- Each rejection is reported to the node, also if it repeats. The node may be able to verify or to
-  count a rejection only later, and it limits its log lines itself.
+- Each PeerRejected is reported to the node, also if it repeats. The node may be able to verify or
+  to count a rejection only later, and it limits its log lines itself.
 - A TLS failure or stream error that repeats unchanged is logged once a minute. A different one is
   logged at once.
 """

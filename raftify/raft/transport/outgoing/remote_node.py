@@ -1,26 +1,30 @@
-"""The caller's side of the RPCs: a node on another machine, with the methods of `NodeApi`.
+"""The caller's side of the RPCs: a node at a network address, with the methods of `NodeApi`.
 
 Clients, joining nodes and members that forward calls all use a remote node as they would use the
 local one. Two classes share this work:
 
-- `RpcClient` converts the arguments of each method to a protobuf request, and the response back.
-  It does no I/O, so the simulation uses it, too.
+- `RpcClient` converts the arguments of each unary call to a protobuf request, and the response
+  back. It does no I/O, so the simulation uses it, too.
 - `GrpcRemoteNode` sends the requests over one gRPC channel, which connects on first use. Its
-  metadata names the intended cluster and node, so that a wrong node rejects the call.
+  metadata names the intended cluster and node, if they are known, so that a wrong node rejects the
+  call.
 
 Frequent calls travel on the streams of `call_streams`: proposals, requests for a `Service`,
-queries, and the read index for a member. All other methods are unary calls.
+queries, and the read index if the caller is a node. All other methods are unary calls.
 
 Example: `change_config` sends a `ChangeConfigRequest`. If no connection can be made, it raises
-`PeerUnreachable`, and the caller knows that nothing has changed. If the connection breaks during
-the call, it raises `OutcomeUnknown`, because the node may have proposed the change. For
-`get_peers`, which changes nothing, both cases raise `PeerUnreachable`.
+`PeerUnreachable`, or `CertificateRejected` for a failure of TLS. The caller then knows that nothing
+has changed. If the connection breaks during the call, it raises `OutcomeUnknown`, because the node
+may have proposed the change. For `get_peers`, which changes nothing, both cases raise
+`PeerUnreachable`.
 
 Invariants:
 
-- Each method sends its request at most once, and to this one node. Repetitions and the search for
-  the leader are the work of the caller.
-- A `GrpcRemoteNode` is used by one running event loop at a time, and not in a forked process.
+- Each method sends its request at most once, and to this one node. That node may forward the
+  request to the leader. Repetitions and the search for the leader are the work of the caller.
+- A `GrpcRemoteNode` serves one running event loop at a time, and connects again in each new loop.
+  It raises ConfigError if its previous loop still runs, or if the process was forked while gRPC was
+  in use.
 """
 
 from __future__ import annotations

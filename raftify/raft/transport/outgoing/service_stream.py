@@ -2,8 +2,11 @@
 
 A program can add gRPC methods to the port of its node (`Raft.services`). The watches of the
 coordination service use such a method. `run_stream` connects with the TLS settings and the cluster
-identity of an ordinary client, and exchanges messages as bytes. It does not reconnect: the caller
-knows where its stream must continue.
+identity of an ordinary client, and exchanges messages as bytes. It sends the messages of a queue,
+and passes each response to a callback.
+
+The function never returns. When the stream ends, also normally, it closes its connection and raises
+an error. It does not reconnect, because only the caller knows where its stream must continue.
 """
 
 from __future__ import annotations

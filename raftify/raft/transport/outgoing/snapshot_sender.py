@@ -5,16 +5,18 @@ transfer has a separate connection. It sends the SNAPSHOT message of Raft as a h
 snapshot's file in chunks, each with its offset and a checksum. A thread reads the file.
 
 The leader sends no entries to a peer while a snapshot for that peer is pending. So the result of a
-transfer must be reported to the node, or the peer could wait forever. `SnapshotQueue` orders the
-transfers and reports their results, also in the simulation. `SnapshotSender` adds the gRPC call.
+transfer must be reported to the node, or the peer could wait forever. Success means that the peer
+has received the snapshot, not that it has installed it. `SnapshotQueue` orders the transfers and
+reports their results, also in the simulation. `SnapshotSender` adds the gRPC call.
 
 Example: snapshot 100 is on its way to node 3, and Raft asks for snapshot 150, then for 200. Only
 200 waits. The transfer of 100 fails, the failure is reported, and after a pause of about half a
 second the transfer of 200 begins. A transfer to node 2 can run at the same time.
 
-A transfer fails after `Config.snapshot_timeout`, or if the receiver accepts nothing for 15 s. It
-is cancelled if the peer is removed or gets another address. If this node's own file cannot be read,
-the sender also reports the snapshot as damaged.
+A transfer fails after `Config.snapshot_timeout`, or if the receiver accepts nothing for 15 s. It is
+cancelled if the peer is removed or gets another address; a waiting snapshot then goes to the new
+address. If this node's own file is damaged or a read of it fails, the sender also reports the
+snapshot as damaged.
 
 Invariants:
 

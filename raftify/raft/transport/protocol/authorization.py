@@ -1,20 +1,29 @@
 """Decides whether a caller may make a call. The gRPC server and the simulation both use it.
 
 There are two steps, so that a node does not read the request of a caller without rights.
-`authorize` needs only the metadata and the certificate. It checks that the call is for this cluster
-and node, asks the node for the caller's role, and compares that with `Rpc.roles`. `check_request`
-then checks the rights that depend on the contents of the request.
+`authorize` needs only the metadata and the certificate. If the call names a cluster or a node, it
+checks that these are the right ones. It asks the node for the caller's role, and compares that with
+`Rpc.roles`. `check_request` then checks the rights that depend on the contents of the request. The
+streams of Raft messages and snapshots do not come here; `PeerService.check_handshake` checks their
+senders.
 
 For example, a new machine with a member certificate calls ChangeConfig. Its role is "non-member",
 which this RPC allows, so `authorize` passes. `check_request` then refuses each change other than
 the addition of that machine.
 
+The module also decides in whose name a request runs. A proposal can begin with a session header
+(`raft/sessions.py`), which names the caller that owns the session. `check_request` overwrites that
+owner with the verified caller, so it changes the request. The stream of proposals uses `owner_for`
+and `caller_of` for the same purpose.
+
 Invariants:
 
 - A caller has the role "member" only after the node has verified its handshake.
-- Only a member can make a request in the name of a client. For all other callers, the verified name
-  replaces the owner in the session header of a proposal.
+- Only a member can make a request in the name of a client. It does so when it forwards a request,
+  and its claim is trusted.
 - A member sends Raft messages and asks for snapshot turns only with its own node id.
+- An RPC with `Rpc.any_cluster` (GetPeers, Discover) ignores the handshake and the cluster's unique
+  id. The name of the cluster is still checked.
 """
 
 from __future__ import annotations

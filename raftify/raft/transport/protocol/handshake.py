@@ -2,19 +2,22 @@
 
 An address does not identify a node. After a mistake in a configuration, or a reused IP address, a
 call can reach another node or another cluster. A Raft message from there could depose a leader or
-overwrite a log. So each call between nodes begins with a `Handshake`: the cluster, the ids of both
-ends, the caller's feature levels, and two proofs. A client sends only the fields that it knows, and
-the receiver checks only those.
+overwrite a log. So a node that sends Raft messages or a snapshot begins with a `Handshake`: the
+cluster, the ids of both ends, the caller's feature levels, and two proofs. A member that forwards a
+call sends most of these fields, too. A client sends only the fields that it knows, and the receiver
+checks only those.
 
-A proof is an HMAC whose key is a store id, which only the members know. For example, node 2 calls
-node 1. `sender_proof` uses the store id of node 2, and node 1 compares it with its membership. If
-node 2 has just joined, node 1 may not know that store id yet. So node 2 also sends
+Each of the two proofs is an HMAC whose key is a store id, which only the members know. For example,
+node 2 calls node 1. `sender_proof` uses the store id of node 2, and node 1 compares it with its
+membership. If node 2 has just joined, node 1 may not know that store id yet. So node 2 also sends
 `receiver_proof`, which uses the store id of node 1. Each proof covers both node ids, so node 1
-cannot use it at node 3.
+cannot use it at node 3. A third proof, `rejection_proof`, shows that a rejection comes from a
+member.
 
 This module writes and reads the metadata, computes the proofs, and checks the feature levels and
 the target of a client's call. `node/service/authentication.py` decides whether to believe the
-proofs.
+proofs. The metadata also says whether a call may be forwarded to the leader (`wants_forwarding`),
+and how large a message may be (`negotiated_message_bytes`).
 
 Invariants, after `check_messages` or `check_snapshot` has passed:
 

@@ -2,12 +2,16 @@
 
 The gRPC server, the network for tests and the simulation must serve a call in the same way. So each
 RPC is described once, as an `Rpc`. Its handler converts the protobuf request to a call of
-`NodeApi`, and the result to the response. `Rpc.serve` chooses the timeout, forwards the call to the
-leader if necessary, and checks the size of the response. `authorization.py` checks the roles.
+`NodeApi`, and the result to the response. `Rpc.serve` chooses the timeout, runs the handler, and
+refuses a response that is too large for a message. The default timeout applies only if the caller
+sets no time limit. `authorization.py` checks the roles. The responses to GetPeers and to membership
+changes omit the secret store ids.
 
 For example, a client sends TransferLeader to a follower, with 5 s left until its deadline. The RPC
 has `for_leader`, so the follower runs the handler with a connection to the leader as its `NodeApi`.
-The timeout is 4.9 s, so that the node's error reaches the client before the deadline.
+The timeout is 4.9 s, so that the node's error reaches the client before the deadline. A stale or
+local query is not forwarded, and neither is a call for which the server passes no `LeaderApi`, such
+as a call of another member.
 
 `RaftServicer` serves all `RPCS`, and `RpcClient` (remote_node.py) calls them. To add an RPC:
 

@@ -3,5 +3,5 @@
 `accounts.py` counts the calls and the messages of each caller. It is the entry point for the
 handlers. `slices.py` shares the time of the event loop between the callers. `watcher.py` limits the
 memory that no account can count, because it is inside gRPC or is garbage. The watcher uses
-`sockets.py` to ask the operating system.
+`sockets.py` to find the sockets of clients, and to measure and free memory.
 """

@@ -3,35 +3,41 @@
 A request of 10 bytes can have a response of 8 MiB, which stays in memory until the client reads it.
 So a limit for the number of calls does not limit the memory, and one client could take all of it.
 Therefore each caller has an account, and each call has a `ClientCall` that counts its messages. A
-caller is the name in a certificate, or without TLS a connection.
+caller is the name in a certificate, or without TLS a connection. All clients that use the cluster's
+secret are one caller. The *budget* is the limit for the bytes of all callers
+(`Config.max_client_bytes`).
 
-One rule shares calls and bytes: a caller gets more only while it has less than remains free. So one
-caller gets about half, and a second caller half of the rest. A call passes up to three checks:
+One rule shares calls and bytes: a caller has *room* for more only while it has less than remains
+free. So one caller gets about half, and a second caller half of the rest. A call passes up to three
+checks:
 
 1. `ClientBudget.admit` counts the call, or refuses it. Each role and kind of call has a capacity.
-2. The size of a message is known only when the message exists. So a short call first reserves the
-   size of its caller's recent messages. Without room it waits; waiting callers are served in
-   rotation. A stream instead waits before its next message while its caller holds a quarter of the
-   budget.
-3. The real request and response count as "held" until gRPC has sent the response. A message without
-   room is dropped. The call fails with Overloaded, or after a write with OutcomeUnknown.
+2. The size of a message is known only when the message exists. So a call that can have large
+   messages, such as a query, first reserves the size of its caller's recent messages. It waits
+   while the caller has no room, or holds a quarter of the budget; waiting callers are served in
+   rotation. A stream of proposals or a watch instead waits before its next message while the caller
+   holds that quarter.
+3. The real request and response count as "held" until gRPC has sent the response. A large message
+   without room is dropped, unless its reservation covers it. The call fails with Overloaded, or
+   after a write with OutcomeUnknown.
 
 For example, the budget is 128 MiB, and a new client starts 50 queries. The node does not know the
 sizes of this client yet, so each query reserves the largest size, 8 MiB. Eight queries start and 42
 wait. The responses have 1 KiB, so later reservations shrink, and more queries run at a time.
 
 `ClientCall` also applies the time slices of `slices.py`, reports to the watcher of `watcher.py`,
-and limits the running and the forwarded queries of a caller. One response at a time can exceed
-`Config.max_grpc_message_bytes`; it is outside the budget.
+and limits the running and the forwarded queries of a caller. With `reserve_large_response`, one
+response at a time can exceed `Config.max_grpc_message_bytes`; it is outside the budget.
 
 Invariants:
 
 - `ClientBudget.held` is the sum of `held` of all accounts. The same is true for reservations.
 - A reservation ends after about one second at the latest, so slow calls do not stop other calls.
-- `ClientCall` drops no message of at most 16 KiB (1 KiB for the request of a long call). The
-  stream of proposals has stricter limits for its items.
-- A member that forwards calls has already applied its budget to them. Here its calls do not wait
-  for room or for a time slice, and only its responses can be dropped.
+- `ClientCall` drops no message of at most 16 KiB (1 KiB for the request of a call that can be idle
+  for any time, such as a watch). The stream of proposals has stricter limits for its items.
+- A member that forwards calls has already applied its budget to them. Here its calls are not
+  limited in number, and do not wait for room or for a time slice. Only its responses can be
+  dropped.
 - Raft's messages and snapshots do not use the budget.
 """
 

@@ -1,8 +1,16 @@
-"""The sockets of clients and the memory of the process, as the operating system reports them.
+"""The calls to the operating system with which `watcher.py` limits the memory that clients occupy.
 
-gRPC for Python can neither close a connection nor report the size of its buffers, and it does not
-expose its sockets. So `connected_sockets` searches the open files of the process for them.
-`watcher.py` uses these functions; see decision 42.
+The watcher must measure what a client has sent, and must be able to disconnect it. gRPC for Python
+can neither close a connection nor report the size of its buffers, and it does not expose its
+sockets (decision 42). This module decides nothing and closes no connection; the watcher does both.
+
+- `connected_sockets` searches the open files of the process for the connections at the node's
+  ports. It finds only non-blocking sockets, such as those of gRPC and asyncio, and none on Windows.
+  `address_of` converts gRPC's name of a caller to the address that this search yields.
+- `received_bytes` and `resident_bytes` measure the bytes that a socket has received, and the memory
+  of the process. Both return 0 except on Linux.
+- `free_memory` runs the garbage collector, unless the program has disabled it. With glibc, it also
+  returns unused memory to the operating system.
 """
 
 from __future__ import annotations
@@ -35,7 +43,7 @@ def _plain(host: str) -> str:
 
 
 def connected_sockets(ports: Container[int]) -> Iterator[tuple[tuple[str, str], socket.socket]]:
-    """Yield each connected socket at the local `ports`, with the address of its other end.
+    """Yield each connected, non-blocking socket at the local `ports`, with its remote address.
 
     Each socket is a duplicate that is closed when the iteration continues. On Windows, the function
     yields nothing.

@@ -1,17 +1,20 @@
 """MemoryWatcher: limits the memory that clients occupy inside gRPC and in reference cycles.
 
 The accounts of `accounts.py` count only the messages that a handler sees, and cannot free a message
-that gRPC has. `ClientBudget` calls `MemoryWatcher.check` ten times per second for three cases:
+that gRPC has. The *budget* is the limit for the bytes of all accounts. While there are callers,
+`ClientBudget` calls `MemoryWatcher.check` ten times per second for three cases:
 
 1. Unread responses. gRPC keeps a response until the client reads it, also after `abort`. If a
    response above 16 KiB is not sent within 60 s, the watcher closes the TCP connection.
 2. Incomplete requests. gRPC shows a request only when its last byte has arrived. The watcher
    estimates these bytes for each connection: the bytes that the socket has received, minus the
    requests that gRPC has delivered and the overhead of HTTP/2. If the sum for all connections
-   exceeds the budget, the watcher closes connections of the caller with the most such bytes.
-3. Garbage. Failed calls leave their messages in reference cycles. If the process has grown by the
-   size of the budget while clients transferred as much in large messages, the watcher runs the
-   garbage collector.
+   exceeds the budget, the watcher closes connections of the caller with the most such bytes, until
+   the rest fits.
+3. Garbage. Failed calls leave their messages in reference cycles. The watcher runs the garbage
+   collector, and returns free memory to the operating system. It does so if clients have
+   transferred more than the budget in large messages, and the process has grown by the budget and
+   by at least a quarter of its size.
 
 For example, the budget is 128 MiB. A client opens 20 streams on one connection, and sends 7 MiB of
 a request on each, but never the last byte. Its account holds nothing. The process grows, so the
@@ -20,11 +23,12 @@ the watcher logs a warning and closes it.
 
 Invariants:
 
-- The watcher closes only connections at the node's ports. Calls of members cause no disconnect.
+- The watcher closes only connections at the node's ports. Raft messages and the calls that members
+  forward cause no disconnect.
 - It searches for incomplete requests only after the process has grown by an eighth of the budget,
-  or the number of connections has more than doubled. The search reads all open files, so it is
-  slow.
-- Its garbage collections take at most 5 % of the time.
+  or the number of connections has more than doubled and grown by 64. The search reads all open
+  files, so it is slow.
+- Its garbage collections take about 5 % of the time at most.
 - Cases 2 and 3 work only on Linux, and case 1 does not work on Windows; see `sockets.py`.
 """
 
