@@ -3,19 +3,22 @@
 A state machine can be slower than the log. If `RaftLoop` waited for it, heartbeats would stop. If
 all committed entries waited in memory, that memory would have no limit. So `RaftLoop` only sets the
 index up to which entries may be applied, and the applier's task follows in batches (decision 3).
-It takes the entries from a limited queue in memory, or reads them from the log.
+It takes the entries from a limited queue in memory, or reads them from the log. It only decides
+what comes next: `StateMachineRunner` makes the calls of the state machine.
 
 Example: entries up to 6 are applied, and `RaftLoop` calls `advance_to(9)`. Entry 8 is a command to
-compare the states. The applier passes 7 and 8 to the runner, calls `on_applied`, and waits for
-`on_command(8, ...)`. Only then does it apply entry 9. The state machine itself receives neither
-such commands, nor membership changes, nor the empty entries of new leaders.
+compare the states of the members. The applier passes 7 and 8 to the runner, and reports the results
+with `on_applied`. It then waits for `on_command(8, ...)`, in which `StateComparison` handles the
+command. Only then does it apply entry 9. The state machine itself receives neither the commands of
+the framework, nor membership changes, nor the empty entries of new leaders.
 
 The applier also replaces the state:
 
 - When the node receives a snapshot, `pause_for_snapshot` stops the entries, because the snapshot
   is about to replace the log. `restore` follows when the snapshot is durable.
-- When a persistent state machine reports damage, the applier resets it, restores the latest
-  snapshot, and applies the log again up to `applied`. Callers receive no results of this rebuild.
+- When a `PersistentStateMachine` reports that its files are damaged, the applier *rebuilds* the
+  state: it resets the state machine, restores the latest snapshot, and applies the log again up to
+  `applied`. Callers receive no results of these entries.
 - At the start, before `run`, `load_state` uses the applier to restore a snapshot or to continue
   with stored data, and to replay the log for the comparison.
 
@@ -23,8 +26,9 @@ Invariants:
 
 - Entries are applied in log order, and only up to the index of `advance_to`. Each entry is in the
   state exactly once.
-- No entry is skipped. If the state machine raises, `run` raises and the node stops. Only if a
-  persistent state machine reports damage, the node continues: it repeats the batch after a rebuild.
+- A failing entry is not skipped: if the runner raises, `run` raises and the node stops. But if the
+  cause is a damaged file of a `PersistentStateMachine`, the batch is repeated after a rebuild.
+  RejectEntry is no failure; the runner returns it as the result of its entry.
 - No batch begins while a received snapshot with a higher index waits to be restored.
 """
 

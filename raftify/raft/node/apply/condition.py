@@ -1,12 +1,13 @@
 """StateCondition: knows whether the state of the state machine can be trusted (decision 23).
 
-A state can be unusable for several reasons. Its digest can differ from that of the other members.
-The files of a persistent state machine can be damaged, or their disk can be full. An `apply` can
-have been interrupted. Many parts of the node must then refuse their work. So the parts report each
-such event to this one object by a named transition, and ask it `may_read`, `may_snapshot` and
-`may_lead`.
+A state can be unusable for several reasons. Its digest (a hash of the state) can differ from that
+of the other members. The files of a `PersistentStateMachine` can be damaged, or their disk can be
+full. An `apply` can have been interrupted. Many parts of the node must then refuse their work. So
+the parts report each such event to this one object by a named transition, and ask it `may_read`,
+`may_snapshot` and `may_lead`. The object itself detects and repairs nothing.
 
-The comparisons give the state a `StateVerdict`, which changes only in these ways:
+`StateComparison` compares the digests. Its result is the `StateVerdict`. The leader's digest counts
+only if no digest has a majority. The verdict changes only in these ways:
 
     TRUSTED               -> UNCHECKED               `begin_check`, when the node starts
     UNCHECKED             -> TRUSTED                 `pass_check`
@@ -15,7 +16,11 @@ The comparisons give the state a `StateVerdict`, which changes only in these way
     any verdict           -> DIFFERS_FROM_MAJORITY   `differ_from_majority`
     any verdict           -> TRUSTED                 `replace_by_leader_snapshot`
 
-Damage, a lack of space and an unfinished change are recorded beside the verdict.
+Queries wait while the verdict is not TRUSTED. Three other facts are recorded beside the verdict:
+
+- Damage makes queries fail. A persistent state that differs from the majority counts as damaged.
+- A lack of disk space makes only `may_lead` False.
+- An interrupted `apply` or `restore` makes `check_intact` raise, and `may_checkpoint` False.
 
 Example: node 2 begins a snapshot at index 7. While the file is being written, node 2 learns that
 its digest differs from the leader's. Its queries now wait. The leader's snapshot arrives and is
@@ -26,8 +31,7 @@ Invariants:
 
 - Each `may_` question is False unless the verdict is TRUSTED and the state has no damage.
 - A rebuild from the node's own snapshot and log ends damage, but does not change the verdict.
-- A change that was interrupted makes `check_intact` raise, and prevents a checkpoint.
-- After `close`, no query waits for a verdict.
+- After `close`, a query that the verdict forbids fails with NodeStopped instead of waiting.
 """
 
 from __future__ import annotations

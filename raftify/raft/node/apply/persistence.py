@@ -1,9 +1,11 @@
 """PersistentState: opens, watches and closes the files of a `PersistentStateMachine`.
 
-Such a state machine writes its files without syncs, so after a crash they can contain any mixture
-of old and new pages. But building a large state from the snapshot and the log takes long. So a
-clean stop syncs the files and stores a checkpoint: the position of the state in the log, and the
-sessions. The next start continues with the files only if the checkpoint matches its log.
+Such a state machine keeps its state in files, and writes them without syncs. So after a crash they
+can contain any mixture of old and new pages. But building a large state from the snapshot and the
+log takes long. So when the node stops, this class passes a *checkpoint* to the state machine's
+`close`: the position of the state in the log, and the sessions. The state machine syncs its files,
+and stores the checkpoint. The next start continues with the files only if the checkpoint matches
+its log. For other state machines, this class does nothing.
 
 Example: node 2 stops cleanly after entry 7 of term 3. At the next start, the checkpoint names this
 node's store, the log has entry 7 with term 3, and the latest snapshot is not newer. So the state
@@ -11,13 +13,16 @@ machine deletes the checkpoint and opens its files, and the node continues with 
 now crashes, the next start finds no checkpoint. It resets the state machine, and `load_state`
 restores the latest snapshot.
 
-While the node runs, each tick checks for damage and for a lack of disk space. The tick wakes the
-applier, which rebuilds a damaged state, and a leader tries to transfer its leadership.
+While the node runs, each tick asks whether the state machine has reported damaged files or a full
+disk. In both cases, a leader tries to transfer its leadership. The tick also wakes the applier,
+which rebuilds a damaged state. The wait for disk space is in `StateMachineRunner`.
 
 Invariants:
 
-- A checkpoint is written only for a complete and trusted state (`StateCondition.may_checkpoint`).
-- Files without a matching checkpoint are never opened.
+- A state gets no checkpoint if it is damaged, differs from that of other members, or was stopped in
+  the middle of a change (`StateCondition.may_checkpoint`). Why the node stops does not matter.
+- Files without a matching checkpoint are not used. The state machine is reset instead, and also if
+  it raises StorageCorrupted while it opens them.
 - An error or a timeout in `close` is only logged, because the log still has all data.
 """
 

@@ -1,7 +1,16 @@
-"""The two adapters with which the `query` of a state machine answers a batch of queries.
+"""Answers a batch of queries with the `query` method of the state machine.
 
-`ReadBatcher` calls one function for all queries, an `AnswerQueries`. `machine_queries` returns this
-function for a state machine. `ServiceHost` has the third one, for a `Service`.
+`ReadBatcher` waits until the state is new enough for a batch. It then passes the queries, each with
+a future, to one function of the type `AnswerQueries`. `machine_queries` returns this function for a
+state machine, in one of two forms. `ServiceHost` has a third form, for a `Service`.
+
+- A plain `query` runs on the state machine's thread. Up to 1,024 queries share one switch to that
+  thread. If they take long, the rest follows in another call, so that entries are applied between.
+- A `query` that is a coroutine function runs on the event loop, in tasks that the queries share.
+  It is cancelled if its caller has gone or its deadline has passed.
+
+Both forms call `StateMachineRunner`, so only one query runs at a time. An exception in `query`
+fails only the future of that query, usually with QueryFailed.
 """
 
 from __future__ import annotations

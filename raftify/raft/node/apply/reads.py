@@ -7,13 +7,17 @@ have about the same timeout, form a batch. One task does the work for the whole 
 
 Example: 100 queries arrive at node 2. The first one opens a batch, and the others join it until its
 task starts. The task closes the batch, gets read index 7 from the leader, and waits until node 2
-has applied entry 7. It then passes the queries to one function, an `AnswerQueries`. A read that
-arrives during the round opens the next batch, because a write at index 8 may be acknowledged by
-then. That batch collects reads until the round has ended, but for at most 10 ms.
+has applied entry 7. It then passes the queries to one function that answers them (`queries.py`). A
+read that arrives during the round opens the next batch, because a write at index 8 may be
+acknowledged by then. That batch collects reads until the round has ended, but for at most 10 ms.
 
-A read without a query only returns the index. A batcher for stale reads requests no index. `read`
-is for a caller that has a task, and `start` returns a future for a caller without a task. A node
-has one batcher for its program, and three for the kinds of reads in `NodeService.query`.
+A read without a query returns the index when this node has applied it. `read_index` also waits
+until a wrong or damaged state is repaired. A batcher for stale reads requests no index, and answers
+from the current state. `read` is for a caller that has a task, and `start` returns a future.
+
+A node has one batcher for its program. `NodeService.query` has three more: for reads on the leader,
+linearizable reads on any member, and stale reads. On a former leader it calls `fail_waiting` of the
+first one, so that the callers of waiting queries can ask the next leader.
 
 Invariants:
 
@@ -24,7 +28,8 @@ Invariants:
 - A cancelled read or a failed query does not affect the other reads. The task of a batch is
   cancelled when its last read is released.
 - A batcher holds at most `Config.max_pending_requests` reads, and refuses more with Overloaded. A
-  read counts until it is released: by `read` at its end, or else with its batch or at a tick.
+  read counts until it is *released*. `read` releases its read when it ends. A finished read of
+  `start` can count until its batch ends, or until the next tick.
 """
 
 from __future__ import annotations

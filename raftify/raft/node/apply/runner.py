@@ -1,10 +1,10 @@
 """StateMachineRunner: calls the user's state machine, on its thread or on the event loop.
 
 The user's methods are not thread-safe, and they can be slow, block or raise. The applier, the
-snapshots, the comparisons and the queries all need them, and heartbeats must continue meanwhile.
-So each call goes through this class, which holds one lock during the call. Plain functions run on
-the state machine's thread. Coroutine functions run on the event loop, and so do the entries of a
-small batch that the state machine declares as short.
+snapshots, the queries and the digests (hashes with which the members compare their states) all need
+them, and heartbeats must continue meanwhile. So these calls go through this class, which holds one
+lock during a call. Plain functions run on the state machine's thread. Coroutine functions run on
+the event loop, and so can the entries of a small batch for which `is_short_entry` returns True.
 
 Example: the applier passes the entries 7 to 500, and a query arrives. After 20 ms, `apply` has
 reached entry 90, and returns the results so far. The query gets the lock, and sees the state at
@@ -13,21 +13,25 @@ index 90. The applier then passes the entries from 91 on.
 The runner also adds the parts that the user's code does not see:
 
 - It passes the entries of sessions through the `SessionTable`, so that a repeated request gets its
-  stored result and is not applied again. It stores that table at the beginning of each snapshot.
+  stored result and is not applied again. If the table was ever used, a snapshot begins with it.
 - It omits the entries that a state machine with `applied_index` has stored already.
-- It repeats a call of a persistent state machine while the disk is full.
-- It converts exceptions. RejectEntry in `apply` becomes the result of that entry. Other exceptions
-  in `apply`, `restore` and `snapshot` become StateMachineError, and those in reads QueryFailed.
+- It repeats `apply`, `reset` and `read_snapshot` of a `PersistentStateMachine` while they raise
+  StorageFull. It repeats no other call.
+- It converts exceptions. RejectEntry in `apply` becomes the result of that entry, and any other
+  exception there becomes StateMachineError. Those of `restore` and `snapshot` become
+  StateMachineError, too, but NodeStopped and most StorageErrors pass unchanged. An exception in a
+  query becomes QueryFailed, which does not stop the node.
 
 Invariants:
 
-- The calls of the state machine never overlap. If the caller of a read or a snapshot is cancelled,
-  the lock is held until the thread has returned. Only the functions that `write_snapshot` and
-  `start_digest` return run beside other calls, on the snapshot thread.
-- `condition` learns of the beginning and the end of each change. After an interrupted change, reads
-  and snapshots raise NodeStopped.
-- A query waits while the state is unchecked or wrong. A digest does not wait, because the
-  comparison needs it.
+- The calls do not overlap. If the caller of a read or a snapshot is cancelled, the lock is held
+  until the thread has returned. But `write_snapshot` and `start_digest` can return a function for
+  the slow part of their work. That function runs beside other calls, on the snapshot thread.
+- After an `apply` or `restore` that raised or was cancelled, the state is incomplete. Reads and
+  snapshots of it fail.
+- A query waits while the state differs from that of other members, or the start has not yet checked
+  that (`StateCondition` knows it). A digest does not wait, because that check needs it. Both fail
+  while a `PersistentStateMachine` has damaged files.
 """
 
 from __future__ import annotations
@@ -96,7 +100,8 @@ _QUERY_SECONDS: Final = 0.002
 #: Minimum seconds until a call is repeated after StorageFull. If the failed call took longer, the
 #: pause is as long as that call.
 _SPACE_RETRY_SECONDS: Final = 0.2
-#: The reads that a comparison needs to reach a verdict. All other reads wait for that verdict.
+#: The reads with which `StateComparison` checks the state. So they must not wait for its result,
+#: the `StateVerdict`, as all other reads do.
 _DIGEST_OPERATIONS: Final = ("digest", "start_digest")
 
 
@@ -252,7 +257,7 @@ class StateMachineRunner:
         self.has_own_files = True
 
     async def call(self, name: str, method: Callable[[], T]) -> T:
-        """Call a method of the state machine on its thread. Raises StateMachineError."""
+        """Call a method of the state machine on its thread. `_guard` converts its exceptions."""
         async with self._lock:
             self._set_call(name)
             return await self._guard(name, self.state_machine.entry_index, self._run(method))
@@ -483,7 +488,10 @@ class StateMachineRunner:
         return bytes(data)
 
     async def _guard(self, operation: str, index: int, call: Awaitable[T]) -> T:
-        """Await `call`; convert the state machine's exceptions to StateMachineError."""
+        """Await `call`; convert the state machine's exceptions to StateMachineError.
+
+        NodeStopped and StorageError pass unchanged, except for StorageCorrupted in a snapshot.
+        """
         try:
             return await call
         except (StorageError, NodeStopped) as error:
@@ -657,7 +665,9 @@ class StateMachineRunner:
 
 
 def _read_all(file: BinaryIO) -> bytes:
-    # Seeking empties the buffer. Otherwise `read` copies all data to join it with the buffer.
+    """Return the whole content of a buffered file, without a second copy in memory."""
+    # The file's buffer can still hold its first bytes. `read` would then join these bytes with the
+    # rest, which copies the whole snapshot. A seek to the end discards the buffer.
     file.seek(0, io.SEEK_END)
     file.seek(0)
     return file.read()

@@ -2,33 +2,37 @@
 
 Raft makes the logs equal, but not the states. An `apply` that is not deterministic, a release that
 changes `apply`, or a bad disk gives members different states without any error. So the members
-compare digests of their states at a common log index, once per `Config.state_check_interval`. A
-state machine without a digest is not compared.
+compare digests (hashes) of their states at a common log index. The leader starts a comparison once
+per `Config.state_check_interval`, or more rarely if the digest of a `PersistentStateMachine` is
+slow. A state machine without a digest is not compared.
 
 Example: the leader appends `CompareStates` as entry 7. Each member computes its digest directly
 after entry 7, and the leader asks for the digests. Nodes 1 and 3 answer A, and node 2 answers B.
 The leader appends `CorrectState(7, A)`. When node 2 applies that entry, it sees that its state is
-wrong. The result is in the log, so a member that is down now, and each later replay, finds it, too.
+wrong. An agreed digest is appended also if no member differs, so that a later start can check it.
 
 The reaction of a member with another digest depends on the case:
 
-- A majority of the voters has agreed: the member creates the file `DIVERGED`, and stops with
-  StateDiverged, unless the operator has accepted the difference. A `PersistentStateMachine` does
-  not stop, because the likely cause is its disk. It waits for a leader's snapshot.
+- A majority of the voters has agreed: the member creates the file `DIVERGED` for its next start,
+  and stops with StateDiverged. With `Config.accept_state_difference_until` it continues instead.
+  A `PersistentStateMachine` always waits for a leader's snapshot, as the likely cause is its disk.
 - No majority is possible: the leader's digest counts. The member requests the leader's snapshot,
   and continues. If missing answers could still give a majority, the next comparison decides.
 
 At the start, `check_replay` applies the log up to the last digest of a majority, and compares. A
-difference stops the node. But if `DIVERGED` exists already and there are other voters, the node
-starts and waits for a leader's snapshot. A persistent state is not compared at the start, because
-its digest reads all data. For such a state, only `DIVERGED` decides. A node that waits for a
-leader's snapshot still votes, and stops if none arrives within `Config.snapshot_timeout`.
+difference that is not accepted stops the node. But if `DIVERGED` exists already and there are other
+voters, the node starts and waits for a leader's snapshot. A persistent state is not compared at the
+start, because its digest reads all data. For such a state, only `DIVERGED` decides.
+
+A node that differs from the majority and waits for a leader's snapshot applies no entries, but
+still votes. It stops if no snapshot arrives within `Config.snapshot_timeout`.
 
 Invariants:
 
 - A digest describes the state after exactly the `CompareStates` entry. A member that has no digest
   for that index is not judged.
-- Each difference that is not accepted goes to `StateCondition`, which stops queries and snapshots.
+- A member that stops or needs a snapshot first marks its state as wrong in `StateCondition`. That
+  stops its queries and snapshots.
 - A wrong state changes no log entry and no vote, so the member keeps its log.
 """
 
