@@ -8,14 +8,23 @@ members, and adds voters at once.
 Example: a caller replaces voter 3 by the new node 4.
 
 1. The leader adds node 4 as a learner.
-2. It waits until `JoiningMembers` has promoted node 4, which has then caught up. For a change with
-   an explicit joint configuration it only waits until node 4 has caught up.
+2. It waits until node 4 has caught up and `JoiningMembers` has promoted it. If the caller has
+   requested a joint configuration, node 4 remains a learner until step 3.
 3. It checks and proposes the rest of the change. If that removes the leader's own vote, it first
-   transfers its leadership, and the caller repeats the call at the new leader.
-4. It returns when a majority of the remaining voters has persisted the change (`VoterRemoval`).
+   tries to transfer its leadership. If that succeeds, the call fails with NotLeader, and the caller
+   repeats it at the new leader.
+4. It returns when the new membership is on its disk. Because voter 3 is removed, it also waits
+   until a majority of the remaining voters has persisted the change (`VoterRemoval`).
 
-The other calls append an internal command: they reserve an id for a node that will join, set
-addresses, block machines, or raise the feature level. `wait_for_member` only waits.
+Four other calls append an internal command, which changes `Membership` but no role:
+
+- `request_id` reserves an id for a node that will join. A repeated request returns the same id, and
+  any member can answer it while no leader is known.
+- `set_peers` changes the addresses and names of members.
+- `block_machines` forbids or allows that machines join. It removes no member.
+- `raise_feature_level` succeeds only if all members respond and support the new level.
+
+`wait_for_member` waits until a member has caught up, and appends nothing.
 
 Invariants:
 
@@ -23,7 +32,8 @@ Invariants:
 - The last checks and the proposal are one call on the task of RaftLoop, so the membership cannot
   change between them.
 - A configuration change without an effect appends no entry, so a caller can repeat a change.
-- If step 3 is rejected after step 1, the caller gets OutcomeUnknown: a part has taken effect.
+- Step 1 is not undone if a later step fails or times out. So a later ConfChangeRejected reaches the
+  caller as OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -85,7 +95,7 @@ _FREE_IDS: Final = 16
 
 
 class MembershipService:
-    """Implements the membership calls of `NodeApi`. They fail with NotLeader on other nodes."""
+    """Implements the membership calls of `NodeApi`. Other nodes usually raise NotLeader."""
 
     def __init__(
         self,

@@ -1,24 +1,32 @@
-"""The checks of a configuration change before a leader proposes it.
+"""Checks and completes a configuration change before a leader proposes it.
 
 A committed change cannot be undone if it leaves the cluster without a quorum. Example: voter 3 of
 the voters 1, 2 and 3 is down, and an operator removes node 2 by mistake. The nodes 1 and 2 commit
 that. Then one of two voters runs, and no further entry is committed. The functions here refuse such
-changes. They only read their arguments.
+changes. They have no side effects; `changes.py` calls most of them, and proposes the result.
 
-`normalize_conf_change` applies to each change. It refuses ids that were removed or belong to
-another store, blocked machines, duplicate addresses, and a change that leaves no voter. It
-completes the peers from the membership, and returns None for a change without an effect.
+`normalize_conf_change` applies to each change, also with `force=True`:
 
-Three checks depend on the state of the members, and `force=True` skips them:
+- It refuses an id that was removed or belongs to another store, a new node of a blocked machine,
+  and a change that leaves no voter. It refuses the address of another member, unless the machine of
+  that member joins again with a new id.
+- It rewrites the change of a joining node (`Peer.is_joining`). A repeated join does not demote a
+  node that is a voter by now. An earlier, unfinished join of the same machine is removed.
+- It fills empty fields of the peers from the membership, and returns None if nothing would change.
 
-- `check_active_quorum` refuses a removal after which the active voters are no quorum, unless the
-  cluster is no worse off than before (decision 17).
-- `check_learner_caught_up` refuses to promote a learner that lags, is silent or has no state.
+`force=True` skips the following four functions. A member is *active* unless the leader has had no
+message from it for an election timeout.
+
+- `check_active_quorum` refuses a removal or demotion after which the active voters are no quorum,
+  unless the cluster is no worse off than before (decision 17).
+- `check_learner_caught_up` refuses to promote a learner that lags, is not active, or has not
+  restored its first snapshot.
 - `check_machine_names` refuses a joining node if an active member has the name of its machine.
+- `learners_first` returns a first change that adds the new voters only as learners.
 
-`check_adds_only_itself` limits what a machine may request before it is a member. `learners_first`
-computes the first step of a change that adds voters. `next_feature_level` finds the members that
-prevent a higher feature level.
+`check_adds_only_itself` lets a machine that is no member request only its own addition.
+`next_feature_level` finds the members that prevent a higher feature level: those with an older
+release, and those that have not responded, because they may return with one.
 """
 
 from __future__ import annotations
@@ -50,7 +58,9 @@ _MAX_ID_STEP: Final = 1 << 32
 
 
 def normalize_conf_change(change: ConfChangeV2, membership: Membership) -> ConfChangeV2 | None:
-    """Return `change` with complete peers, or None if it would have no effect.
+    """Return `change` as it is to be proposed, or None if it would have no effect.
+
+    The result has complete peers, and `_for_joining_nodes` can add or drop parts of it.
 
     Raises:
         ConfChangeRejected: the change is not possible in the current membership.
@@ -141,7 +151,10 @@ def check_adds_only_itself(name: str, change: ConfChangeV2, membership: Membersh
 
 
 def _check_addresses(peers: Iterable[Peer], membership: Membership) -> None:
-    """Raise an error if one of `peers` is invalid, or has the address of another node."""
+    """Raise an error if one of `peers` is invalid, or has the address of another node.
+
+    A joining node may have the address of an earlier id of its machine.
+    """
     owners = {p.address: p.node_id for p in membership.peers.values()}
     for peer in peers:
         check_peer(peer)
@@ -346,8 +359,9 @@ def next_feature_level(
 ) -> tuple[int, list[str]]:
     """Return the highest feature level of the members' releases, and the members without it.
 
-    A member counts only if it has sent a message since the time `start`. An absent one may return
-    with an older release.
+    The level of a member is known only if it has sent a message since the time `start`. A silent
+    member is returned as one without the level, so it prevents the raise: it may return with an
+    older release. Each member in the list is a text with its name and the reason.
     """
     levels = {own_id: MAX_FEATURE_LEVEL} | {
         i: activity.feature_levels.get(i, MIN_FEATURE_LEVEL)

@@ -1,28 +1,30 @@
 """MembershipMonitor: keeps the cluster's information about this node correct.
 
 Raft does not tell the cluster that a node has moved, and does not tell a node when it may stop
-after its removal. So each node checks its own entry in the membership once per election timeout
+after its removal. So each node checks its own `Peer` in the membership once per election timeout
 (decisions 11 and 19):
 
-- The entry has an old address or name, or no store id: the node asks the leader to update it. While
-  the store id is missing, the node also *contacts* all members, so that they record its proof.
-- The node was removed: it contacts all members.
-- The node is no voter, and its leader is silent: it contacts all members. It may have been removed
+- The `Peer` has an old address or name, or no store id (the secret that identifies this node's
+  disk): the node asks the leader to update it. While the store id is missing, the node also
+  *contacts* all members. They remember its handshake, and can then detect a replaced disk.
+- The node's membership says that it was removed: it contacts all members.
+- The node is a learner, and its leader is silent: it contacts all members. It may have been removed
   while it was down, or the leader may have its old address. A voter campaigns instead.
 
 To contact a member, the node sends a heartbeat response of term 1. Only the handshake before this
 message matters. A member learns this node's address from the handshake, or rejects it with
-NodeRemoved.
+NodeRemoved. Other parts of the node can request such contacts, too (`contact_members`).
 
 Example: node 3 applies its own removal. It must not stop yet, because the others may need its vote
 to learn that the removal is committed (etcd-io/etcd#10563). So it contacts the nodes 1 and 2 again
-and again. `PeerServiceImpl.report_rejected` stops it when enough of them have rejected it.
+and again. `PeerServiceImpl.report_rejected` stops it when most of the other voters have rejected
+it, or when the leader confirms that a majority has persisted the removal.
 
 Invariants:
 
 - This module never stops the node itself.
 - A contact message has no effect on terms, elections or the leader's quorum check.
-- At most one request to update the entry runs at a time.
+- At most one request to update the `Peer` runs at a time.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ class MembershipMonitor:
         self._ticks = 0
         self._contact_requested = False
         self._removal_logged = False
-        #: The last task that has asked the leader to update this node's entry.
+        #: The last task that has asked the leader to update this node's `Peer`.
         self._task: asyncio.Task[None] | None = None
 
     def on_tick(self) -> None:

@@ -3,21 +3,24 @@
 A new voter that is unreachable, lacks the log, or fails because it runs another program could stop
 the cluster. So a node joins as a learner with `Peer.is_joining`. At each tick, the leader looks for
 such a learner that is active, lacks at most `Config.learner_max_lag` entries, and has restored its
-first snapshot. It makes that learner a voter. The mark is part of the membership, so the next
-leader continues an unfinished join.
+first snapshot. It makes that learner a voter. `is_joining` is part of the membership, so the next
+leader continues an unfinished join. Learners without it are never promoted here.
+
+This class also removes the *earlier ids* of a joining node: the other members that have the name of
+its machine. The promotion waits until they are inactive.
 
 Example: the machine "beta" was node 2, has lost its disk, and joins as learner 4. When node 4 has
 caught up and node 2 is inactive, one change promotes node 4 and removes node 2. If the leader
 receives messages from node 2 instead, two machines use one name, or the old disk has returned. The
 leader then removes node 4.
 
-A node with `Config.learner` is not promoted. The leader removes the earlier ids of its machine, and
-then clears the mark.
+A node with `Config.learner` is not promoted. When it has caught up, the leader removes its earlier
+ids, and then clears `is_joining`. `MembershipService` checks and proposes all these changes.
 
 Invariants:
 
-- An earlier id is removed only after this leader has had no message from it for an election
-  timeout.
+- This class removes an earlier id only if it is inactive: this leader has had no message from it
+  for an election timeout.
 - This class runs one change at a time, and starts none in a joint configuration.
 - After a failed change, the leader waits for a second, and decides again.
 """

@@ -3,7 +3,8 @@
 An operator shuts a removed voter down as soon as the call returns. That must not stop the cluster
 (etcd-io/etcd#10563). Example: of the voters 1 and 2, leader 1 removes itself. It commits the change
 and stops. Node 2 has not learned that the change is committed. So it still needs the vote of node
-1, and is never elected. Two steps prevent this:
+1, and is never elected. `MembershipService` proposes the change, and calls two steps of this module
+that prevent this:
 
 - Before the change, a leader that would lose its vote transfers leadership to a remaining voter. If
   that fails, or if it has tried recently, it proposes the change itself.
@@ -11,16 +12,18 @@ and stops. Node 2 has not learned that the change is committed. So it still need
   membership. The followers report this as the commit index in their responses, so the leader sends
   heartbeats at each tick. If this node loses its leadership meanwhile and is still a member, it
   asks the new leader to wait. A node that was removed itself waits until the members have confirmed
-  its removal.
+  its removal. If the wait fails, the call raises, but the change remains applied.
 
 `check_not_removed` is the other side of that confirmation: it rejects the handshake of a removed
-node with NodeRemoved, which makes that node stop.
+node with NodeRemoved. That node stops when most of the other voters have rejected it, or when the
+leader adds that a majority has persisted the removal (`PeerServiceImpl.report_rejected`).
 
 Invariants:
 
-- Each change returns only after the new membership is on this node's disk.
-- After the removal of a vote, the wait for a majority is skipped only while the configuration is
-  joint, because the removed voter is still a member then, or with `force` if no majority is active.
+- Each configuration change returns only after the new membership is on this node's disk.
+- The wait for a majority follows each change that does more than add voters, so also a demotion or
+  a change of learners. It is skipped while the configuration is joint, because the removed voter is
+  still a member then, and with `force` if no majority is active.
 - This node sends NodeRemoved only if the removal is on its own disk.
 """
 
