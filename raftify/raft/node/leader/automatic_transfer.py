@@ -1,28 +1,33 @@
 """AutomaticTransfer: moves leadership away from a degraded or unwanted leader (decision 43).
 
 Raft replaces only a silent leader. A leader with a slow disk, event loop, state machine or network
-still sends heartbeats, and delays all writes. `ClusterHealth` finds such a *degraded* member by
-comparing the health probes. At each tick, the leader checks three cases:
+still sends heartbeats, and delays all writes. `ClusterHealth` compares the measurements of the
+members. A member that is much slower than others is *suspect* at once, and *degraded* if that
+lasts. An active member that is not suspect is *healthy*. This module decides when to transfer, and
+`LeaderTransfer` does it. At each tick, the leader checks three cases:
 
 1. It is degraded, and hangs: a write has exceeded `Config.disk_stall_timeout`, or a call of the
-   state machine 10 s. It transfers at once, also to a voter that is slow but twice as fast. If its
-   disk hangs and a transfer cannot succeed, it may step down, so that the others elect a leader.
-2. It is degraded, and only slow. It transfers after the *hold-down*, if the other voters that are
-   healthy, or much faster than itself, form a quorum.
-3. It is not degraded, but has a negative priority. It transfers to a healthy and ready voter with a
-   higher priority, after 2.5 election timeouts plus the hold-down.
+   state machine 10 s. It transfers at once, also to a voter that is slow but twice as fast, if the
+   others have a quorum without it. If its disk hangs and a transfer cannot succeed, it may step
+   down, so that the others elect a leader.
+2. It is degraded, and only slow. It transfers after a delay, the *hold-down*, if the other healthy
+   voters form a quorum. If its disk or state machine is the cause, much faster voters count, too.
+3. It is not degraded, but its `RaftConfig.priority` is negative. When it has led for 2.5 election
+   timeouts plus the hold-down, it transfers to a healthy voter that has caught up, runs the same
+   program version, and has a higher priority.
 
 The hold-down prevents a cycle if the load makes each leader slow. Example, with an election timeout
 of 1 s: node 1 is degraded, and transfers to node 2 at once. Node 2 must be degraded for 5 s before
-it transfers, the next leader for 15 s, and so on up to 405 s. A replaced leader counts for 30
-minutes. Each member counts these changes itself, so the next leader knows its hold-down.
+it transfers, the next leader for 15 s, and so on up to 405 s. Each replacement of a suspect leader
+counts for 30 minutes. Each member counts them itself, so the next leader knows its hold-down.
 
 Invariants:
 
 - A failed transfer stops writes for about an election timeout. So the time between repeated
   attempts doubles, from 2 up to 32 election timeouts.
 - No attempt starts while another transfer runs or the node is quitting.
-- A priority of 0 or more causes no transfer, because each transfer fails the pending writes.
+- A leader that is not degraded and has a priority of 0 or more stays, also if another voter has a
+  higher priority, because each transfer fails the pending writes.
 """
 
 from __future__ import annotations

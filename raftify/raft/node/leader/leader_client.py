@@ -3,25 +3,29 @@
 Only the leader can process a proposal, a read index or a membership change, but callers may use any
 member. The callers are the program that runs this node, the node itself, and clients that are
 connected to it. `call` waits until a leader is known. It then calls this node's own `NodeApi`, or
-that of the leader over a connection that it keeps.
+that of the leader over a connection that it keeps. It repeats the request until a leader accepts
+it. `propose_many` does the same for many entries, and `connect` reaches a given member.
 
 Example: the program on node 2 proposes an entry, and node 2 sends it to node 1. Node 1 has just
-lost its leadership, and answers NotLeader. Node 2 waits for a new leader, at most for a tick, and
-then sends the entry to node 3. Node 3 returns the result. With `wait_for_apply`, node 2 also waits
-until it has applied the entry, so that its program can read its own write. If that takes too long,
-the caller gets LocalApplyPending, which contains the result.
+lost its leadership, and answers NotLeader. Node 2 tries again when it learns of a new leader or
+term, or after a tick. Now node 3 leads, and returns the result. With `wait_for_apply`, node 2 also
+waits until it has applied the entry, so that its program can read its own write. If that takes too
+long, the caller gets LocalApplyPending, which contains the result.
 
-The calls of clients are *forwarded*. They use a separate connection, and wait only four election
-timeouts for a leader, so that the client can try another member.
+The calls of clients are *forwarded*. They use a separate connection, and each attempt waits only
+four election timeouts for a leader, so that the client can try another member. If this node leads,
+a client's `propose` or `request` goes directly to its `NodeApi`, and is not repeated here.
 
 When the leader changes, this node checks whether the former leader still responds. If not, it
 closes the connection, so that the pending requests fail without waiting for their deadlines.
 
 Invariants:
 
-- A request is repeated only if it had no effect (`is_retryable`), or if the remote leader has
-  stopped and the caller has marked the request as `repeatable`. Otherwise a write could run twice.
-- All attempts of a call share one deadline. NoLeader means that no leader has accepted it.
+- A request is repeated after errors that say that it had no effect and may succeed later
+  (`is_retryable`). Others reach the caller, also Overloaded.
+- If the remote leader has stopped meanwhile, only a `repeatable` request, such as a read, is sent
+  again. Others fail with OutcomeUnknown, because a write could run twice.
+- All attempts of a call share one deadline. If it passes between attempts, the error is NoLeader.
 """
 
 from __future__ import annotations

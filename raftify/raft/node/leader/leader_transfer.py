@@ -2,25 +2,30 @@
 
 The core does the transfer itself: it refuses proposals, sends the target its missing entries, and
 asks it to campaign. This module chooses the target, starts the transfer, and waits for the result.
-Writes stop meanwhile, so a bad target costs an election timeout, or more with slow disks.
+Writes stop meanwhile, so a bad target costs an election timeout, or more with slow disks. The
+callers decide when a transfer is needed, for example `AutomaticTransfer` and the shutdown.
 
-`choose` ranks the active voters. The most important criterion is that a voter is *ready*: it has
-the entries that were committed half an election timeout ago, no transfer to it has failed recently,
-and its health probe says that it can lead. Then follow the leader's program version, the health,
-the priority, a snapshot that it has just finished, and the longest log.
+`choose` ranks the *active* voters: those that were not silent for an election timeout. The most
+important criterion is that a voter is *ready*: it has the entries that were committed half an
+election timeout ago, no transfer to it has failed recently, and it has not reported in its health
+probe that it cannot lead. Then `choose` prefers, in this order, a voter that runs the leader's
+program version, is not much slower than others, has a higher priority, has just finished a
+snapshot, and has the longest log.
 
 Example: leader 1 shuts down. Node 2 has the higher priority, but lags by some seconds. So node 3 is
 chosen. If the connection to node 3 fails during the transfer, node 1 aborts it at once. Node 3 then
 does not count as ready for ten election timeouts.
 
-`transfer` serves the calls of users, and raises an error if the target does not become leader. The
-other `transfer_...` methods serve the parts of the node. They make one attempt, and ignore a
-failure.
+`transfer` serves the calls of users, and raises an error if the target does not become leader. A
+target that the user names need not be active or ready. The other `transfer_...` methods serve the
+parts of the node. They make at most one attempt, and ignore a failure. `transfer_unless_recent`
+makes none shortly after its last one, and `transfer_before_shutdown` none unless the other active
+voters are a quorum.
 
 Invariants:
 
 - Only a voter of the incoming configuration becomes a target, never a learner or an outgoing voter.
-- `choose` never returns an inactive voter. It returns one that is not ready if no other is.
+- `choose` never returns an inactive voter. If no candidate is ready, it still returns the best one.
 - `transfer` returns only when this node knows that the target leads.
 """
 
