@@ -6,8 +6,8 @@ lose its leadership.
 
 So the leader *pauses* a follower after an append that ends before the commit index: it sets the
 core's limit of appends in flight for this follower to 0. `process` then raises the limit for a
-moment to send one *step*, about 1 MiB of appends. The delay before the next step depends on the
-number of entries that were sent.
+moment to send one *step*: about 1 MiB of appends, but at least one append. The delay before the
+next step depends on the number of entries that were sent.
 
 Example: the commit index is 900,000, and node 2 has 100,000 entries. A step sends 3,000 entries.
 The next step follows after 60 ms (50,000 entries per second) or after 2,000 new commits (1.5 old
@@ -17,7 +17,8 @@ idle or needs node 2 for its quorum.
 
 Invariants:
 
-- No further step is sent while the follower has not acknowledged 16 steps.
+- A paused follower has at most 16 steps in flight, and at most `max_inflight_msgs` appends. Further
+  steps wait for its acknowledgements, also in an idle cluster.
 - The normal limit returns when all committed entries were sent to the follower, when it is no
   longer a member, or when this node no longer leads.
 - Heartbeats, snapshots, and the appends that probe a follower's log are not delayed.

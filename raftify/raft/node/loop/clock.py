@@ -5,8 +5,11 @@ Instead, the leader writes a *stamp* into entries with a session header (`sessio
 before it appends them. Other entries are not changed. A stamp has two times:
 
 - The leader's wall clock, for timestamps.
-- The monotonic time since this leader's previous stamp, or since its election. The members add
-  these values up to the elapsed time, with which sessions and leases expire.
+- The monotonic time since this leader's previous stamp, or since its election. The `SessionTable`
+  of each member adds these values up to the *elapsed time*, with which sessions and leases expire.
+
+A stamp also has a checksum of the cluster's UID. And it marks an entry that the leader's own
+program has proposed for a given term, so that `apply` can tell it from the entry of a client.
 
 Example: node 1 stamps a batch at second 100, and fails. Node 2 is elected at second 103, and stamps
 a batch at second 104. The elapsed time advances by 1 s, whatever the wall clocks show.
@@ -17,7 +20,8 @@ advances the clocks. Otherwise the sessions of an idle cluster would never expir
 Invariants:
 
 - The elapsed time does not advance without a leader, and no interval counts twice.
-- Only the first session entry of a batch has the times, and a checksum of the cluster's UID.
+- Of the entries that are appended together, only the first one with a session header has the times
+  and the checksum.
 - A stamp that a caller has written itself is overwritten. So a client can neither set the time, nor
   mark its entry as one that the leader's program has proposed.
 """

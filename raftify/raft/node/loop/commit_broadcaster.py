@@ -3,7 +3,8 @@
 A follower applies an entry only when it knows that the entry is committed. By default, the core
 sends a message to each follower after each commit. Under load that doubles the number of messages
 without need, because the next append contains the commit index, too. So a node turns these messages
-off (`skip_bcast_commit`), and this module covers the two cases that need them.
+off (`skip_bcast_commit`); the core then sends them only during a membership change. This module
+covers the two other cases that need them.
 
 No further append: the leader commits entry 7. If it appends entry 8 within 10 ms, that append
 carries the commit index 7. Otherwise the leader sends heartbeats, which carry it, 10 ms after the
@@ -14,7 +15,8 @@ applied the entry. When the leader returns such a result, it calls `broadcast_co
 the commit index at once, and turns the messages of the core on until a second has passed without
 such a call.
 
-Reads by `read_index` are not delayed. The commit index of the leader itself is not affected.
+Linearizable reads on a follower are not delayed, because the heartbeats that confirm the leader
+carry the commit index, too. The leader itself commits and applies entries without any delay.
 """
 
 from __future__ import annotations

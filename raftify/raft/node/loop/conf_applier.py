@@ -6,7 +6,10 @@ The state machine can be far behind the commit index, but a membership change mu
 - A configuration change. It is applied to the core and to `Membership`.
 - An internal command in the `context` of an entry. It reserves an id, sets addresses, blocks
   machines or raises the feature level. Commands that compare or correct the state of the state
-  machine are passed on to the applier.
+  machine are passed on to `Applier`.
+
+The module changes the membership only in memory. RaftLoop publishes it, and writes it to the disk.
+The checks before a change is proposed are in `membership/checks.py`.
 
 The module also resolves the futures of the calls that have proposed these entries. Example: entry 7
 replaces voter 3 by voter 4, and enters a joint configuration that the leader leaves automatically
@@ -17,8 +20,9 @@ Invariants:
 - Entries are applied in log order, so all members compute the same memberships.
 - An entry up to `Membership.index` is skipped. After a restart the core returns such entries again,
   but the stored membership contains them already.
-- An invalid entry is ignored on all members, and its caller gets the error. An unknown command
-  stops the node, because a newer release has written it and other members apply it.
+- A malformed entry, or a change that the core rejects, is ignored on all members. Its caller gets
+  the error. An unknown command stops the node, because a newer release has written it and other
+  members apply it.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """LogWriter makes Readies durable. WriteBehindLog shows the core entries that are being written.
 
-A flush takes milliseconds, and RaftLoop must not wait for it. So `LogWriter` writes on the storage
-thread, one write at a time. The batches that arrive meanwhile are merged into the next write (group
-commit), so no timer is needed.
+For each Ready of the core, RaftLoop submits a *batch*: its snapshot, entries and hard state, and a
+changed membership. A flush takes milliseconds, and RaftLoop must not wait for it. So `LogWriter`
+writes on the storage thread, one write at a time. The batches that arrive meanwhile are merged into
+the next write (group commit), so no timer is needed.
 
 Example: Ready 5 with entry 7 is being written. Ready 6 with entry 8 and Ready 7 with entry 9
 arrive, and wait. When the write ends, one write with the entries 8 and 9 starts, and
@@ -14,7 +15,8 @@ in a crash, the node learns it again (decision 7).
 
 The core expects to read the entries 7 to 9 from its storage as soon as their Readies are submitted.
 `WriteBehindLog` is that storage: it returns entries from memory until they are durable, and all
-others from the disk.
+others from the disk. When the core needs a snapshot for a follower, it requests one if none is new
+enough, and withholds it while this node's state differs from that of other members.
 
 `LogWriter` also measures the duration of flushes, for the health probes and for `SlowDisks`.
 

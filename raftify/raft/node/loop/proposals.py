@@ -1,27 +1,31 @@
 """Proposals and linearizable reads: passes them to the core in batches, and resolves their futures.
 
-Only the leader accepts these requests. On another node they fail with NotLeader.
+Only the leader accepts these requests. On another node they fail with NotLeader; `LeaderClient` is
+the part that sends them to the leader.
 
-Proposals: each iteration of RaftLoop takes up to 4,096 from the queue. The batch must fit into
-`max_uncommitted_size` and into the storage quota. A batch that does not fit is halved again and
-again, so that only the proposals that do not fit fail. `LeaderClock` stamps the batch, and the core
-appends it. `EntryWaiters` keeps each future until the state machine has applied the entry.
+Proposals: each iteration of RaftLoop takes up to 4,096 from the queue. The batch must fit into the
+storage quota, and into `max_uncommitted_size`, of which a sixteenth is kept for small batches. A
+single proposal may exceed that size if nothing else is uncommitted. A batch that does not fit is
+halved again and again, so that only the proposals that do not fit fail, with QuotaExceeded or
+Overloaded. `LeaderClock` writes the time into the batch, and the core appends it. `EntryWaiters`
+keeps each future until the state machine has applied the entry.
 
 Example: a proposal is appended at index 7 in term 3. If entry 7 is applied with term 3, the caller
-gets the result of `apply`. If the entry has term 4, another leader has replaced it, and the caller
-gets ProposalDropped. Usually this node notices earlier that it has lost its leadership, and
-RaftLoop fails the future with OutcomeUnknown.
+gets the result of `apply`, or its rejection as an error. If the entry has term 4, another leader
+has replaced it, and the caller gets ProposalDropped. Usually this node notices earlier that it has
+lost its leadership, and RaftLoop fails the future with OutcomeUnknown.
 
 Reads: all reads of one iteration form a *round*, which is one `read_index` request to the core.
 When a quorum has confirmed the leader, `ReadWaiters` gives the read index to all reads of the
-round. The callers wait for the state machine themselves.
+round. The callers then wait until that index is applied, and run their queries (`ReadBatcher`).
+Beyond `Config.max_pending_requests` waiting reads, a new one fails with Overloaded.
 
 Invariants:
 
 - A future is matched to its entry by term and index, never by data in the entry. Only term and
   index distinguish the entry from another one that replaced it.
-- Proposals are appended in the order of the queue. A cancelled one that is still queued is not.
-- A proposal that names a term is appended only in this term.
+- Proposals are appended in the order of the queue. One that is cancelled in the queue is dropped.
+- The program can restrict a proposal to one term. In another term it fails with NotLeader.
 - Deadlines are checked at each tick, without a timer for each request. An entry whose deadline has
   passed can still take effect.
 """

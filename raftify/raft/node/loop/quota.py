@@ -1,14 +1,16 @@
-"""StorageQuota: limits the entries of clients, so that the storage never becomes full.
+"""StorageQuota: limits the entries of clients, so that they do not fill the storage.
 
 A failed write stops a node, so clients that fill all disks would stop the cluster. Therefore each
 node computes how many bytes of entries it can still store (decision 25). It leaves room for the
-next snapshots, and for a *reserve*. Entries of the framework, such as membership changes, are never
-refused and use the reserve. The storage thread measures the space every second, and more often
-while the log grows fast. In between, the node subtracts each entry that it *admits*.
+next snapshots, and for a *reserve* (`Config.storage_reserve_bytes`). Membership changes, internal
+commands and the empty entries of new leaders are not limited here, and use the reserve. All other
+proposals count as entries of clients. The storage thread measures the space every second, and more
+often while the log grows fast. In between, the node subtracts each entry that it accepts (`admit`).
 
 - A follower reports its space in its responses, and shortens an append to the entries that fit.
 - The leader refuses a proposal with QuotaExceeded unless it fits on the leader and on a quorum. An
-  entry that no quorum can store would block all later entries.
+  entry that no quorum can store would block all later entries. If no quorum is active at all, only
+  the leader's space counts.
 - A node whose log has used half of its space asks for a compaction (`needs_compaction`).
 - A leader that lacks space for 2 s transfers its leadership, if the others with space are a quorum.
 - The write of a snapshot file fails with StorageFull before it fills the disk.
@@ -21,8 +23,9 @@ Invariants:
 
 - The check of an entry does not access the disk. It uses the last measurement and running totals.
 - Reports can be old, so a follower accepts a quarter of the reserve beyond its quota. The leader's
-  program may use an eighth of the reserve, for entries that do not enlarge the state.
-- Nothing of the quota is stored or replicated. A node without a quota counts as unlimited.
+  program may use an eighth of the reserve, for entries that it marks with `RESERVE_HEADER`.
+- Nothing of the quota is stored or replicated. A node counts as unlimited if its reserve is 0, or
+  if its storage cannot measure the space. As the leader it still respects the space of the others.
 """
 
 from __future__ import annotations

@@ -5,11 +5,13 @@ persist and entries to apply. This task does that work without waiting for the d
 the state machine, so that none of them delays heartbeats. Other tasks reach it through
 `RaftLoopQueue`. One iteration does the following, in this order:
 
-1. It steps the messages of peers. It filters them first: health probes go to `on_probe`, forwarded
-   requests of raft-rs are ignored, and the storage quota can shorten an append.
+1. It passes the messages of peers to the core. It filters them first: health probes go to
+   `on_probe`, and the storage quota can shorten an append. Proposals, reads and transfers that
+   arrive as Raft messages are ignored, because members send these requests as RPCs.
 2. It runs the queued function calls, and passes proposals and reads to the core.
 3. It lets `CatchUpPacer` send old entries to followers.
-4. If a tick is due, it expires deadlines and advances the timers of the core.
+4. If a tick is due, it expires deadlines, and advances the timers of the core unless `SlowDisks` or
+   `RuntimeConfig` holds them.
 5. It completes the Readies that have become durable, and starts new ones.
 6. It copies role, leader, term and commit index to `NodeState`. If this node has lost its
    leadership, waiting proposals fail with OutcomeUnknown, and waiting reads with NotLeader.
@@ -17,13 +19,15 @@ the state machine, so that none of them delays heartbeats. Other tasks reach it 
 Example: a follower steps an append with entry 7. Ready 12 contains the entry and the response. The
 loop passes the entry to `LogWriter`, keeps the response, and continues with other work. When Ready
 12 is durable, a later iteration sends the response. When entry 7 is committed, another Ready
-contains it. The loop applies it to the membership, and queues it for the state machine.
+contains it. The loop passes it to `ConfChangeApplier`, in case it changes the membership, and then
+queues it for `Applier`. A leader sends its appends at once, while it writes the same entries.
 
-The loop also starts the log of a new node with the first membership (`bootstrap`, `first_log`).
+The loop also starts the log of a new node with the first membership (`bootstrap`, `first_log`), and
+starts an election on request (`campaign_when_idle`).
 
 Invariants:
 
-- Only this task changes `RawNode`. An iteration contains no `await`.
+- While the node runs, only this task changes `RawNode`. An iteration contains no `await`.
 - Steps 1 and 5 each end after about 20 ms, and leave the rest to the next iteration.
 - A vote or an append response is sent only after its Ready and all earlier ones are durable. A
   received snapshot is restored only then, too.

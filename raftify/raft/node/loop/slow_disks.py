@@ -6,13 +6,14 @@ heartbeat responses in time, and step down. Each election would time out before 
 written. This module has one remedy for each problem.
 
 Early messages: when a write has run for longer than a tick, a node sends copies of its heartbeat
-responses at once. The copies confirm only the term. Pre-votes and their responses do not wait
-either, because they promise nothing.
+responses at once. The copies confirm only the term, and the originals follow after the write.
+During such a write, pre-votes and their responses do not wait either, because they promise nothing.
 
 Slower election timer: in a term whose leader is not known yet, the timer stops while this node
 writes its term or vote. After its vote, the node skips ticks, so that the timeout grows by about
 two flushes. In the example it skips four ticks for each one that counts. The duration of a flush is
-that of its own vote, or that of the fastest quorum in the health probes if that is longer.
+that of its own vote, or that of the fastest quorum in the health probes if that is longer. It
+counts as at most `Config.disk_stall_timeout`. A pre-candidate skips no ticks.
 
 Invariants:
 
