@@ -2,23 +2,30 @@
 
 A node has many parts with tasks, threads and files. If one task failed unnoticed, the node would
 stay a member without doing its work. If the parts stopped in the wrong order, callers would wait
-forever, or a thread would use a closed storage. So this class owns the whole lifetime:
+forever, or a thread would use a closed storage. So this class owns the whole lifetime. Programs do
+not use it directly, but through `Raft`.
 
 1. The constructor creates and connects all parts. It starts no task.
 2. STARTING: `load_state` gives the state machine its state. Only then does the node open its port.
 3. RUNNING: the tasks of the core, the log writer, the applier, the snapshots and others run. A
-   ticker calls the `on_tick` methods of the parts.
+   ticker calls the `on_tick` methods of the parts. The node need not have a leader or be a member
+   yet: `ClusterFinder` creates or joins the cluster in this phase.
 4. The node stops after `quit`, when the cluster has rejected it, or when one of these tasks fails.
    It fails all pending requests, ends the tasks and the transport, and closes the state machine,
    the threads and the storage.
 
-Example: the program calls `quit` on the leader. The node transfers its leadership, and finishes the
-queued writes to its log. It fails the pending requests with NodeStopped, and stops its transport.
-The applier finishes the committed entries, and the node takes its stop snapshot. Then it closes the
-storage, and `run` returns. If `apply` raises instead, the node omits the transfer, the queued
-writes and the snapshot, and `run` raises the StateMachineError.
+Example: the program calls `quit` on the leader. The node tries to transfer its leadership, and
+finishes the queued writes to its log. It fails the pending requests with NodeStopped, and stops its
+transport. The applier gets some time for the committed entries, and `StopSnapshot` saves the state
+unless the state machine has its own files. Then the node closes the storage, and `run` returns.
 
-The `_on_...` methods pass the events of one part to the other parts that need them.
+If `apply` raises instead, the node omits the transfer, the wait for the writes and the snapshot,
+and `run` raises the StateMachineError. A rejection by the cluster, such as NodeRemoved, is raised
+in the same way, unless the program has requested the removal with `leave`. A removed node records
+its removal in the storage.
+
+The `_on_...` methods pass the events of one part to the other parts that need them. `report` and
+`inspect` collect the status of the parts; `inspect` also works after the stop.
 
 Invariants:
 
