@@ -1,4 +1,4 @@
-"""Clients that use sessions, or send requests to new leaders and to leaders that were replaced."""
+"""Clients that use sessions, send many queries at once, or call new and replaced leaders."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from raftify.errors import OutcomeUnknown, RaftifyError
 from raftify.errors.reasons import ErrorReason
+from raftify.raft.client.client import RaftServiceClient
 from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
@@ -17,6 +18,8 @@ _POLL_INTERVAL = 0.05
 _QUERIES = 3
 #: Number of reads at each leader while there are several.
 _READS = 3
+#: Number of concurrent queries on one stream. Some nodes admit only four.
+_CONCURRENT_READS = 6
 #: Number of concurrent calls of a session.
 _SESSION_CALLS = 3
 #: Seconds until an attempt arrives whose connection has broken.
@@ -77,6 +80,36 @@ class SessionClient(WorkloadClient):
         self._abandoned.append(asyncio.create_task(send(self.random.choice(_ATTEMPT_DELAYS))))
         await asyncio.sleep(self.random.choice([0, 0, 0.2]))
         raise OutcomeUnknown("the connection broke")
+
+
+class ConcurrentReader(WorkloadClient):
+    """Sends several queries at once on one stream. Stale queries overtake the linearizable ones."""
+
+    async def run(self) -> None:
+        context, random = self.context, self.random
+        while not context.over:
+            async with context.cluster.client(name=self.name, timeout=3) as client:
+                for _ in range(3):
+                    await asyncio.gather(*(self._query(client) for _ in range(_CONCURRENT_READS)))
+            await sleep_until_end(context, random.expovariate(1 / 3))
+
+    async def _query(self, client: RaftServiceClient) -> None:
+        context, random = self.context, self.random
+        operation = context.workload.draw_read(random)
+        query = None if operation is None else context.workload.encode_query(operation)
+        if query is None:
+            return
+        await asyncio.sleep(random.choice([0, 0, 0.0005]))
+        stale = random.random() < 0.4
+        recorder = context.stale_reads if stale else self._read_recorder()
+        # A recorded client has one operation at a time, so each query needs its own.
+        call = recorder.call(f"{self.name} {context.next_number()}", operation)
+        try:
+            result = await client.query(query, stale=stale)
+        except RaftifyError as error:
+            self._record_error(call, error)
+        else:
+            call.ok(context.workload.decode(operation, result))
 
 
 class NewLeaderClient(WorkloadClient):

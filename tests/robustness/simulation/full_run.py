@@ -26,7 +26,12 @@ from raftify.testing.simulation.observer import Observer
 from raftify.testing.simulation.trace import Trace
 from tests.robustness.simulation.bootstrap import bootstrap_cluster
 from tests.robustness.simulation.checkers import ArchiveChecker, LeaderTaskChecker, RemovalChecker
-from tests.robustness.simulation.clients import NewLeaderClient, SessionClient, StaleLeaderClient
+from tests.robustness.simulation.clients import (
+    ConcurrentReader,
+    NewLeaderClient,
+    SessionClient,
+    StaleLeaderClient,
+)
 from tests.robustness.simulation.compound_faults import (
     COMPOUND_FAULTS,
     CompoundFaultNemesis,
@@ -104,6 +109,7 @@ def run_seed(
             *clients,
             StaleLeaderClient(context, "witness"),
             NewLeaderClient(context, "greeter"),
+            ConcurrentReader(context, "reader"),
             WatchClient(context, "spectator"),
             *([SessionClient(context, "repeater")] if has_sessions else []),
             *([SessionExpiryNemesis(context)] if has_sessions and sessions_expire else []),

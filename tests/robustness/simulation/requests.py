@@ -241,32 +241,6 @@ async def concurrent_proposals_by_client(context: RunContext, random: Random) ->
             call.failed()
 
 
-async def concurrent_queries_by_client(context: RunContext, random: Random) -> None:
-    """Send several queries at once on one stream. The stale ones overtake the linearizable ones."""
-    workload = context.workload
-
-    async def read(client: RaftServiceClient) -> None:
-        operation = workload.draw_read(random)
-        query = None if operation is None else workload.encode_query(operation)
-        if query is None:
-            return
-        stale = random.random() < 0.3
-        may_be_old = stale or context.config.reads_may_be_stale
-        recorder = context.stale_reads if may_be_old else context.recorder
-        await asyncio.sleep(random.choice([0, 0, 0.001]))
-        # A recorded client has one operation at a time, so each query needs its own.
-        call = recorder.call(f"reader {context.next_number()}", operation)
-        try:
-            result = await client.query(query, stale=stale)
-        except RaftifyError:
-            call.failed()
-        else:
-            call.ok(workload.decode(operation, result))
-
-    async with _connect(context) as client:
-        await asyncio.gather(*(read(client) for _ in range(random.choice([5, 12]))))
-
-
 async def inspection_by_client(context: RunContext, random: Random) -> None:
     """Call all methods of the client that only read."""
     node = context.pick_node(random)
@@ -403,5 +377,4 @@ REQUESTS = (
     write_without_waiting, concurrent_proposals_by_client, inspection_by_client,
     transfer_leader_by_client, second_initialize, wrong_address, replayed_message,
     replayed_message, attack_by_outsider, attack_by_outsider, block_machine,
-    concurrent_queries_by_client, concurrent_queries_by_client,
 )  # fmt: skip
