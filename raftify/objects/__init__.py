@@ -1,6 +1,7 @@
 """Layer 2: replicates a Python class. Its commands are transactions (decision 35).
 
-The leader runs a command once, and the log contains the records that it changed.
+Only the leader runs a command, and the log contains the records that it changed. The code of a
+command can run again, for example after a failover, but the command takes effect at most once.
 
     values/    encodes values, keys, arguments and results, and describes their shape
     store/     the records of a member: the state machine of layer 1. It runs no code of the user
@@ -9,6 +10,7 @@ The leader runs a command once, and the log contains the records that it changed
     leader/    executes the requests of all callers, and appends their changes to the log
     watch/     the recent changes of a member, and `Change`
 
-`prefixes.py` marks the requests that are not plain calls. The other modules of this folder are the
-API: `Node`, `Client`, and their reads.
+`node.py` and `client.py` are the API, and `caller.py` has their common calls. `member.py` connects
+the folders above to a running `Raft`, and `reads.py` runs the reads on threads. `prefixes.py` marks
+the requests that are not plain calls.
 """

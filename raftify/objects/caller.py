@@ -3,14 +3,22 @@
 The class checks and encodes the call of a method, sends it through a `Raft` or a
 `RaftServiceClient`, and decodes the result or raises the method's exception.
 
-- `call` sends a command as a request of a `Session`. The session repeats it after a failure of the
-  leader, and the command takes effect only once.
-- `read` sends a method with @query as a query. Only a node can also read with another function.
+- `call` sends a command as a request of a `Session`. If the outcome is unknown, as after a failure
+  of the leader, the session repeats the request, with at most three attempts. The command takes
+  effect at most once.
+- `read` sends a method with @query as a query. A node reads its own state, and a client normally
+  reads on the leader. If that leader's release cannot read the data, the client repeats the query
+  for a short time. Only a node can also read with a function such as a lambda.
 - `watch` asks for the current revision, unless the caller gives one, and follows the later changes.
+  A client gets them as a stream from a member.
 
-`with_options` returns a shallow copy. Example: a program calls `node.with_options(timeout=1)`
-before it starts `node`. The copy must use the connection of each later start. So only the original
-object has the connection, and each copy reaches it through `_origin`.
+The subclasses open and close the connection. `Member` (`member.py`) also implements the reads with
+a function, and the watches of a node.
+
+`with_options` returns a shallow copy with another timeout, stale reads or an idempotency key.
+Example: a program calls `node.with_options(timeout=1)` before it starts `node`. The copy must use
+the connection of each later start. So only the original object has the connection, and each copy
+reaches it through `_origin`.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""`Client`: uses a replicated `State` class from a process that is not a member."""
+"""`Client`: uses a replicated `State` class from a process that is not a member.
+
+This module only creates and closes the connection, a `RaftServiceClient`. `call`, `read`, `watch`
+and `with_options` are inherited from `StateCaller` (`caller.py`). The client uses the class to
+encode arguments and to decode results. The commands and queries run on the members.
+"""
 
 from __future__ import annotations
 

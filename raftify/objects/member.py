@@ -2,17 +2,26 @@
 
 `MemberService` creates the parts of one start of a member, and gives its handlers to `Raft.serve`:
 
-- A request goes to the leader's `Pipeline`. It is a command, or an operator's step for jobs. An
-  operator's request to accept a shape goes to the pipeline's `shapes`.
+- A request goes to the leader's `Pipeline`. It is a command, or an operator's request to retry,
+  drop or resume jobs (timers and effects). An operator's request to accept the loss of data in a
+  new release goes to `ShapeSwitch` (`leader/shapes.py`).
 - A query goes to `Reads`, on any member. It is a method with @query, or a page of records for a
-  tool. Only the query for the start of a watch goes to `ChangeHistory`.
+  tool. The query for the current revision, at which a watch starts, goes to `ChangeHistory`
+  instead.
 - A stream is a watch, and goes to `ChangeHistory`.
 
-The prefix of the data selects the kind (`prefixes.py`). When the `Raft` stops for any reason, a
-task ends the watches, the reads, the pipeline and the threads.
+The prefix of the data selects the kind (`prefixes.py`). A read of the program fails with
+ShapeMismatch if this member's class cannot read the stored data. If a query fails outside of the
+program's method with an exception that is no `RaftifyError`, only the log gets its text.
+
+`MemberService` runs the pipeline whenever this node leads. On each member, it also starts two
+periodic checks for the node's report: `report_jobs` and `ShapeSwitch.check_dicts`. When the `Raft`
+stops for any reason, a task ends the watches, the reads, the pipeline and the threads.
 
 `Member` has the calls of a `Node` without its start and stop, so that the test tools can use it,
-too. Unlike a client, it can read with any function, and its watches use the local history.
+too. Unlike a client, it can read with a function such as a lambda, and its watches use the local
+`ChangeHistory`. It adds `ready`, and refuses a `Config` whose `max_proposal_bytes` is too small for
+a batch of commands.
 """
 
 from __future__ import annotations

@@ -1,8 +1,16 @@
 """`Node`: runs a member of a cluster that replicates a `State` class.
 
-`Member` has the calls. This module adds the start and the stop: it creates the store of the
-records, starts the template of the child processes for `subprocess=True`, enters `Raft.open`, and
-attaches a `MemberService`. A `Node` can be entered again after its block has ended.
+`call`, `read` and `watch` are inherited from `Member` (`member.py`). This module adds the start and
+the stop. The constructor starts nothing. `async with node` creates the store of the records, enters
+`Raft.open`, and attaches a `MemberService`, which answers the requests. It does not wait for a
+leader. With `subprocess=True`, it first starts the process that forks the child processes for
+commands (`leader/template.py`).
+
+The end of the `with` block stops the node, and closes its threads and processes. The same `Node`
+can then be entered again. `monitor` has the health checks, also while the node is not running.
+
+`lifespan` runs the node as long as an ASGI application. By default, a failure of the node then ends
+the whole process.
 """
 
 from __future__ import annotations

@@ -1,8 +1,13 @@
 """The prefixes with which a member tells the requests of raftify from the calls of a class.
 
-A call of a command or a query is a MessagePack array. No MessagePack value begins with the byte
-0xC1, so each prefix begins with that byte. No prefix is the beginning of another one, or of the
-header of a `Session`. So the order in which a member checks the prefixes does not matter.
+A member receives each request and query as bytes. Most are plain calls of a command or a query. The
+others are calls with an idempotency key, requests of an operator, and queries of the tools and the
+watches. This module only defines their prefixes. `member.py` checks them, except for `KEY_PREFIX`,
+which `leader/executor.py` checks.
+
+A plain call is a MessagePack array. No MessagePack value begins with the byte 0xC1, so each prefix
+begins with that byte. No prefix is the beginning of another one, or of the header of a `Session`.
+So the order in which a member checks the prefixes does not matter.
 """
 
 from __future__ import annotations

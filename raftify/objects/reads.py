@@ -4,24 +4,28 @@ A read function is usually code of the program: it can be slow, or never end. So
 the event loop. But a thread and a snapshot of the store for each read would cost more than most
 reads. So the waiting reads form a group, and one thread runs them in sequence on one snapshot.
 
-Example: the reads A, B and C form a group. A ends at once, but B scans a large table. After 20 ms,
-B counts as slow and keeps the thread. A gets its result. C returns to the queue, and forms a new
-group with the reads that have arrived meanwhile, on another thread. If the caller of B gives up,
-the snapshot of B is closed, so its next access to a record raises. If B exceeds its time limit, it
-fails with QueryFailed, and its thread is interrupted and never used again.
+A group has 20 ms for all its reads together. The read that is running after that time counts as
+slow, even if it has just begun. The results are delivered when the group ends, or after the 20 ms.
+
+Example: the reads A, B and C form a group. A ends at once, but B scans a large table. When the
+group is 20 ms old, B keeps the thread, and A gets its result. C returns to the queue, and forms a
+new group with the reads that have arrived meanwhile, on another thread. If the caller of B gives
+up, the snapshot of B is closed, so its next access to a record raises. If B exceeds its time limit,
+it fails with QueryFailed, and its thread is abandoned: interrupted, and never used again.
 
 A read that meets a StorageError while the store is damaged or waits for space does not fail. It
 runs again when the store is usable. This module does not request a read index; its callers do.
 
 Invariants:
 
-- A group opens its snapshot after all its reads have begun. So a read sees each entry that this
-  member had applied before the read began.
-- At most one group is new, which means younger than 20 ms. Other reads wait for it in the queue.
-- At most `MAX_RUNNING` groups run at a time. While at least `MAX_SLOW` slow reads run, further
-  reads with their labels wait, and reads with other labels continue.
-- An interrupted thread counts until it has ended. With `MAX_THREADS` of these threads, reads fail
-  with Overloaded.
+- A group opens its snapshot after all its reads have arrived. So a read sees each entry that this
+  member had applied before its arrival.
+- The next group starts only when the last one has ended or has used its 20 ms.
+- At most `MAX_RUNNING` groups run at a time. Each read has a label, which is the name of its query
+  or function. While at least `MAX_SLOW` slow reads run, further reads with the label of one of them
+  wait. Reads with other labels continue.
+- While `MAX_THREADS` abandoned threads are still alive, reads fail with Overloaded. The abandoned
+  threads of commands count, too.
 - Only the event loop resolves the futures. After `close`, waiting reads fail with NodeStopped.
 """
 
@@ -48,8 +52,8 @@ R = TypeVar("R")
 #: the exception for the caller.
 _ConvertError = Callable[[Exception, str], Exception]
 
-#: Seconds after which the running read of a group counts as slow, and another thread takes the
-#: reads that wait behind it. It is also the interval of the checks of a slow read.
+#: The age of a group, in seconds, at which its running read counts as slow. Another thread then
+#: takes the reads that wait behind it. It is also the interval of the checks of a slow read.
 _SHARE_SECONDS: Final = 0.02
 #: Maximum number of threads that run reads. The event loop shares the GIL with these threads.
 #: Beside 32 of them, the event loop was late by 0.6 s, which can cause an election.
@@ -124,8 +128,8 @@ class Reads:
         """Resolve `future` with the result of `function` for the applied records.
 
         `function` receives a snapshot of the records, their context and their stored shape. The
-        future fails with QueryFailed after `time_limit` seconds of running, with Overloaded if all
-        threads are in code that does not end, and with NodeStopped after `close`.
+        future fails with QueryFailed after `time_limit` seconds of running, with Overloaded if
+        `MAX_THREADS` abandoned threads are alive, and with NodeStopped after `close`.
 
         Args:
             label: names the read in errors. It also identifies the function for `MAX_SLOW`.
@@ -232,7 +236,8 @@ class Reads:
         seconds = 0.0
         while not job.done():
             self._deliver(group)
-            # Free the data of reads whose callers have gone. No limit counts its bytes any more.
+            # Remove the queued reads whose callers have given up. The Raft layer no longer counts
+            # their arguments for its limits, so they could fill the memory while the queue waits.
             self._queue = deque(read for read in self._queue if not read.future.done())
             seconds += _SHARE_SECONDS
             if (read := group.running) is not None:

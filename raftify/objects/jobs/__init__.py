@@ -6,5 +6,7 @@
     idempotency.py  in the executor: calls with a key
     operation.py    the numbers and problems for `status`, and the request of `raftify-cli jobs`
 
-`state/scheduling.py` creates the jobs, and `store/jobs.py` describes their records.
+A timer is a command that runs later. An effect is a function that runs outside of a transaction,
+and can use the network. Both are called jobs. `state/scheduling.py` creates the jobs, and
+`store/jobs.py` describes their records.
 """

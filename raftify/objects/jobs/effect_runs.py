@@ -1,23 +1,29 @@
-"""EffectRuns: calls the functions of effects, within their limits.
+"""EffectRuns: calls the functions of effects on the leader, each with its timeout.
 
-An effect is code of the user that can fail, hang or call `sys.exit`. None of this may harm the
-member. `attempt` runs one attempt: an `async` effect as a task on the event loop, and each other
-effect on a new thread. It turns the result, the exception or the timeout into an `EndEffect`, which
-the scheduler submits as a transaction. If the job has a `then`, the result becomes the first
-argument of that command.
+An effect is code of the user that can fail, hang or call `sys.exit`. The member must survive this,
+although an `async` effect that blocks does block its event loop. `attempt` runs one attempt: an
+`async` effect as a task on the event loop, and each other effect on a new thread. It turns the
+result, the exception or the timeout into an `EndEffect`, which the scheduler submits as a
+transaction. With `schedule(...).then(command)`, the program has named a command for the result. The
+`EndEffect` then contains the call of that command, with the result as its first argument. An
+exception or a timeout is logged, at most once a minute for each effect.
+
+This module only counts the running calls, in `busy`. `steps.py` uses that count to keep the
+`concurrency` of an effect, and decides whether a failed attempt is repeated.
 
 A coroutine is cancelled after its timeout, but a thread cannot be. For example, `charge` has
 `concurrency=2` and `timeout=30`, and one call blocks for 100 s. Its attempt fails after 30 s, and
 its late result is ignored. But the call counts in `busy` for all 100 s, so only one other call of
-`charge` can run meanwhile.
+`charge` can run on this member meanwhile.
 
 Invariants:
 
 - `attempt` raises no exception of the effect, and changes no record.
 - A call counts in `busy` until its code has ended, also after a timeout or a lost leadership.
-- An effect or a command that this release lacks fails the attempt, before any code runs.
-- A result that the command of `then` does not accept is a fatal error, so that the effect, which
-  has happened, is not repeated.
+- If this release lacks the effect or the command for its result, the attempt fails before any code
+  runs.
+- If the result is too large or has the wrong type for that command, the effect is not repeated,
+  because it has happened. The job becomes a dead letter, which waits for an operator.
 """
 
 from __future__ import annotations

@@ -5,18 +5,22 @@ to another process. So a caller can pass a key. The transaction of the first cal
 with a hash of the call and with the result.
 
 For example, `pay(10)` with the key "k1" returns 7. A second `pay(10)` with "k1" does not run, and
-gets 7, too. `pay(20)` with "k1" gets KeyReused. After 24 hours of elapsed time, the key counts as
-new. A second record for each key is sorted by this time, so that `expire_keys` finds the old keys.
-The scheduler's `Claim` calls it.
+gets 7, too. `pay(20)` with "k1" gets KeyReused. All callers and commands share the same keys.
+
+After 24 hours, the key counts as new. The clock is the cluster's elapsed time, which advances only
+while a leader exists. A second record for each key is sorted by the time of expiry, so that
+`expire_keys` finds and deletes the old keys. The step `Claim` (`steps.py`) calls it.
 
 Invariants:
 
 - The key is stored in the same transaction as the changes of its command, so a command takes effect
   at most once for each key within `KEY_SECONDS`.
-- Only a return value or a declared exception is stored. After another failure the key stays unused,
-  because a repetition can succeed.
-- The large results of all keys have a limit in total. Above it, the key is stored without its
-  result, and a repetition gets OutcomeUnknown instead of running.
+- Only a return value or an exception in the command's `raises` is stored. After another failure the
+  key stays unused, because a repetition can succeed.
+- Results above 16 KiB may have 256 MiB in total. Beyond that, the first call still gets its result,
+  but the key is stored without it. A repetition gets OutcomeUnknown instead of running.
+- The stored result counts for the size limit of the transaction. So a command with a very large
+  result can succeed without a key, and fail with one.
 """
 
 from __future__ import annotations

@@ -1,19 +1,22 @@
 """What an operator sees of the jobs, and the request with which an operator changes them.
 
-A job has no caller that would see its failure. So `report_jobs` reads the stored jobs about once a
-second on each member. It puts the numbers of waiting, late and dead jobs into the node's report,
-from which `status` and the metrics take them. It also reports four problems:
+A job, which is a timer or an effect, has no caller that would see its failure. So if the program
+uses jobs, `report_jobs` counts the stored jobs about once a second on each member. It puts the
+numbers of waiting jobs, late jobs and dead letters into the node's report, from which `status` and
+the metrics take them. It also reports four problems:
 
-- The jobs are paused after a restore.
-- There are dead letters.
-- Jobs are late: they have been due for `_LATE_SECONDS`, and have not started.
+- Jobs exist, and are paused after a restore.
+- There are dead letters: jobs that have failed finally, and wait for an operator.
+- Jobs are late: they have been due for `_LATE_SECONDS`, and have not started. Only the leader
+  counts them, and paused jobs are not reported as late.
 - Jobs need a command or an effect that the release of this member lacks.
 
 Only the leader reports the first three, because they concern the whole cluster. Each member reports
 the last one, so that the operator learns it before this member becomes leader.
 
 `raftify-cli jobs` sends `operate_request` to retry or drop a dead letter, or to resume the jobs.
-`checked_step` admits it only from an administrator, and the executor runs it as a transaction.
+`checked_step` admits it only from an administrator, and the executor runs it as a transaction
+(`steps.py`). `raftify-cli jobs list` does not use this module: it reads pages of records.
 """
 
 from __future__ import annotations

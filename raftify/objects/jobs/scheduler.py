@@ -1,23 +1,31 @@
 """Scheduler: starts the jobs that are due, while this member leads.
 
-The jobs are records, and only the executor can read them consistently with the running commands. So
-the scheduler keeps no waiting job in memory. It submits a `Claim` step, which begins the attempts
-of the due jobs and returns them, together with the time of the next job. The scheduler then submits
-a `RunTimer` for each timer, starts a task for each effect, and sleeps.
+A job is a timer, which runs a command later, or an effect. The jobs are records, and only the
+executor can read them consistently with the running commands. So the scheduler keeps no waiting job
+in memory. It submits *steps* to the pipeline, which are transactions (`steps.py`). The step `Claim`
+marks the due jobs as running and returns them, together with the time of the next job. The
+scheduler then submits a `RunTimer` for each timer, starts a task for each effect, and sleeps. That
+task calls the function (`effect_runs.py`), and submits the outcome as an `EndEffect`.
 
 For example, a claim at 11:00 finds only a timer for 12:00, and writes nothing. At 11:10, a command
 schedules a timer for 11:30, so the pipeline calls `wake` with this time. At 11:30, the next claim
 returns that timer. The end of an effect also wakes the scheduler, because another job of that
 effect may wait for its `concurrency`.
 
+A claim also creates the jobs of periodic commands, and deletes expired idempotency keys. So the
+scheduler submits one at its start, at least once an hour, and when the wall clock has gone back
+behind the last claim. The steps decide about retries and limits.
+
 Invariants:
 
 - A job's code starts only after the claim that begins its attempt is applied.
 - One claim is in progress at a time. The steps are executed in order, so the next claim follows the
   runs of the claimed timers.
-- Each claim lists the attempts of effects that this leader still runs, so that they do not count as
-  lost.
-- The end of the leadership cancels the attempts. The next leader finds them in the records.
+- Each claim lists the attempts of effects that this leader still runs, so that it does not take
+  them for attempts of a failed leader, and start them again.
+- The end of the leadership cancels the `async` effects. An effect on a thread continues, but its
+  result is not stored. The next leader finds these attempts in the records, and counts them as
+  failed.
 """
 
 from __future__ import annotations

@@ -1,20 +1,26 @@
 """The transactions with which the leader begins and ends the attempts of jobs.
 
-A timer can crash its leader. If the next leader simply ran it again, it would stop one leader after
-the other forever. So an attempt is committed before its code runs, and the attempts are limited.
-The executor runs four kinds of steps, like commands:
+A job is a timer, which runs a command later, or an effect. A timer can crash its leader. If the
+next leader simply ran it again, it would stop one leader after the other forever. So an attempt is
+committed before its code runs, and the attempts are limited. A job that has failed finally is a
+*dead letter*, which stays stored for an operator. `scheduler.py` submits the transactions of this
+module, which are called *steps*. The executor runs them like commands:
 
-- `Claim` marks the due jobs as RUNNING, counts their attempt, and returns them. It also creates the
-  jobs of periodic commands, and deletes expired idempotency keys.
-- `RunTimer` runs the command of a timer, and deletes the timer.
-- `EndEffect` stores the outcome of an effect. With a `then`, the effect becomes a timer for that
-  command. Without one, a success deletes the job.
+- `Claim` marks the due jobs as RUNNING, counts their attempt, and returns them. It takes only as
+  many jobs of an effect as its `concurrency` allows. It also creates the jobs of periodic commands,
+  and deletes expired idempotency keys.
+- `RunTimer` runs the command of a timer, and deletes the timer if the command succeeds.
+- `EndEffect` stores the outcome of an effect. If the program has named a command for the result
+  with `then`, a success turns the job into a timer for that command. Otherwise it deletes the job.
 - `Operate` retries or drops a dead letter, or resumes the jobs after a restore.
 
 For example, node 1 commits attempt 1 of a timer, and crashes in its command. Node 2 finds the timer
-still RUNNING at its `retry_at`. It counts an unfinished attempt, and claims the timer without other
-timers. The third unfinished attempt makes the timer a dead letter. An ordinary failure is repeated
-after 1 s, 2 s, 4 s and so on, until the last attempt makes it a dead letter, too.
+still RUNNING when the next attempt is due. It counts an unfinished attempt, and claims the timer
+without other timers. The third unfinished attempt makes the timer a dead letter.
+
+After an ordinary failure, a job is repeated after 1 s, 2 s, 4 s and so on. A timer has ten
+attempts, and an effect has its `attempts`. After the last one, the job is a dead letter. But if the
+command for an effect's result accepts an `EffectFailure`, that command gets the failure instead.
 
 Invariants:
 
@@ -22,9 +28,9 @@ Invariants:
   takes effect at most once.
 - `RunTimer` and `EndEffect` do nothing if their job was cancelled or replaced: the name and the key
   must match. The attempt must match, too, unless the step reports that an effect has happened.
-- After its result is stored, an effect does not run again, even if the command of `then` fails.
-- A job never starts before its `time` on the leader's wall clock, and none is claimed during a
-  pause.
+- After its result is stored, an effect does not run again, even if the command for it fails.
+- A job never starts before its `time` on the leader's wall clock, and none is claimed while the
+  jobs are paused after a restore.
 - A periodic command has at most one job, and runs once for any number of missed periods.
 """
 
@@ -67,7 +73,8 @@ _FIRST_DELAY: Final = 1.0
 _MAX_DELAY: Final = 600.0
 #: One `Claim` takes at most this number of timers, and of jobs of each effect.
 _CLAIM_JOBS: Final = 64
-#: A `Claim` takes no further job above this size, because it writes each job to the log again.
+#: A `Claim` takes no further job after its jobs have exceeded these bytes, because it writes each
+#: job to the log again.
 _CLAIM_BYTES: Final = 256 << 10
 #: About the bytes of a job's records without its calls.
 _JOB_BYTES: Final = 512

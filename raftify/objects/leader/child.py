@@ -1,23 +1,30 @@
 """ChildRunner: runs the executor in a child process, which a signal can end at any moment.
 
 A thread cannot stop C code that holds the GIL, and its crash ends the member. With
-`subprocess=True`, the commands therefore run in a child process (decision 38). The runner sends
-each `ExecutorJob` over a socket, and receives its `Batch`. The child reads the member's LMDB file
-directly. A task keeps one child ready, and lets the `Template` fork a new one after its end.
+`subprocess=True`, the commands therefore run in a child process (decision 38). Reads and effects
+still run in the member. The runner sends each `ExecutorJob`, a list of requests, over a socket, and
+receives its `Batch`: the results and their log entry. From a large job, it sends only the first
+requests. The child reads the member's LMDB file directly.
+
+A task keeps one child ready, also on a follower. When the child has ended, the task asks the
+template for a new one. The template is a process that has imported the user's class
+(`template.py`). If no child can be started, the task tries again with a growing delay.
 
 For example, a job has five requests, and the child crashes in the third. The position of the
 running request is in shared memory, so the runner sets the `failure` of only that request, and
-cancels the future of the job. The pipeline executes all five again, in a new child. The third one
-then gets CommandFailed without running. After the time limit, the pipeline marks the request itself
-and calls `abandon`, which ends the child. In both cases, the child's stack is logged.
+cancels the future of the job. The pipeline sends all five to a new child. The third one gets
+CommandFailed without running, and the others run. The runner does not check the time limit of a
+command. The pipeline does: it sets `failure` and calls `abandon`, which ends the child. In both
+cases, the child's stack is logged.
 
 Invariants:
 
 - There is at most one child, and it has at most one job.
 - The child never writes to the store, so its end loses only work that is not appended.
-- A child always has the member's code. If the template has ended and cannot import that code again,
-  a thread runs the commands from then on, and the status reports it.
-- Damage that the child finds in the current file is reported to the `Replica`.
+- If the template has ended, and a new one cannot import the member's code, for example after a
+  deploy, a thread runs the commands from then on, and the status reports it.
+- If the child finds a damaged record, the runner reports it to the `Replica`, unless the file of
+  the store was replaced during the job.
 """
 
 from __future__ import annotations
@@ -47,8 +54,8 @@ from raftify.raft.wire.problem import Problem, ProblemKind
 #: without a command as the cause.
 _MIN_DELAY: Final = 0.05
 _MAX_DELAY: Final = 5.0
-#: A job takes no further request above this size. The child may execute only the first request, and
-#: the others would be copied to it again for each batch.
+#: A job takes no further request after its requests have exceeded these bytes. The child may
+#: execute only the first request, and the others would be copied to it again for each batch.
 _JOB_BYTES: Final = 256 << 10
 #: The number of lines of a child's stack that are logged.
 _STACK_LINES: Final = 14

@@ -1,9 +1,11 @@
 """The program of the template process, and of the children that it forks to run commands.
 
-A child that is killed must be replaced quickly, and by one with the same code. A new interpreter
-would need seconds for its imports, and after a deploy it would import other files. A fork of the
-member is unsafe, because gRPC and LMDB do not survive it. So a template process imports the class
-once, and forks each child from that state in milliseconds (decision 38). The messages are::
+With `subprocess=True`, a child process runs the `Executor`. `template.py` and `child.py` are the
+member's side. A child that is killed must be replaced quickly, and by one with the same code. A new
+interpreter would need seconds for its imports, and after a deploy it would import other files. A
+fork of the member is unsafe, because gRPC and LMDB do not survive it. So a template process imports
+the class once, and forks each child from that state in milliseconds (decision 38). The messages
+are::
 
     member -> template    `Launch`; the answer is "" or the reason why the class is unusable
                           a byte with a socket: fork a child that serves this socket
@@ -14,13 +16,18 @@ For example, a command exceeds its time limit, and the member asks the template 
 The template sends SIGUSR2, on which the child writes its stack to a pipe. The template then kills
 the child, and answers with the exit code and the stack. The member asks for a new child.
 
+A child writes the index of its running request to shared memory, so that the member knows which
+command hangs or has crashed. After two idle seconds, the child closes the store until the next job.
+
 Invariants:
 
 - The template runs no command, opens neither the store nor gRPC, and has one child at a time.
-- The template refuses a class whose shape or whose commands' bytecode differs from the member's.
-- A child opens the store only for reading. On Linux, it gets about half of the memory at most.
-- Both processes ignore `STOP_SIGNALS`, so commands run until the member has stopped. Both end when
-  the member is gone.
+- The template refuses a class whose fields, types or version differ from the member's. It also
+  compares the bytecode of the commands, but not that of the functions that they call.
+- A child opens the store only for reading. On Linux, it limits itself to about half of the memory
+  of the machine or container, unless the process has a limit already.
+- Both processes ignore SIGINT, SIGTERM and SIGHUP, so commands run until the member has stopped.
+  Both end when the member is gone.
 """
 
 from __future__ import annotations

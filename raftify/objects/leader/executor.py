@@ -3,28 +3,35 @@
 If each command waited for the commit of the previous one, a cluster would run one command for each
 round trip. So the executor runs a batch of requests in sequence, puts their changes into one entry,
 and can start the next batch at once. It keeps its entries until they are applied. A command reads
-one snapshot of the store, and on top of it an overlay with these entries and with the earlier
-commands of its batch.
+one snapshot of the store, and on top of it an overlay in memory with the changes of these entries
+and of the earlier commands of its batch.
 
-For example, the store has applied entry (3, 7), and (3, 8) is being replicated. The next batch
-reads the store and the changes of (3, 8). Its entry (3, 9) gets the base (3, 8), so `apply` rejects
-it if (3, 8) is lost. The pipeline then sets `is_reset`, and sends the requests again.
+The id of an entry is its term and a counter, not its log index. Its *base* is the id of the entry
+whose state it has read. For example, the store has applied entry (3, 7), and (3, 8) is being
+replicated. The next batch reads the store and the changes of (3, 8). Its entry (3, 9) gets the base
+(3, 8), so `apply` rejects it if (3, 8) is lost. The pipeline then sets `is_reset`, and sends the
+requests again.
 
-A request opens a session, calls a command, or is a step of a timer or an effect. An `ExecutorJob`
-without requests produces the entry that a leader may need first: it stores the shape and the
-cluster uid, advances the revision after a recovery, and pauses the jobs after a restore.
+A request opens a session (`sessions.py`), calls a command with or without an idempotency key, or is
+a step that starts or ends timers and effects (`jobs/steps.py`). An `ExecutorJob` is the input for
+one batch. Without requests, it produces the entry that a leader may need first. That entry stores
+the cluster uid and the description of the class (`shapes.py`), advances the revision after a
+recovery, and pauses the timers and effects after a restore.
 
 The executor is synchronous, and has no thread. A `Runner` calls it on a thread or in a child
-process, one `ExecutorJob` at a time.
+process, one `ExecutorJob` at a time. The pipeline appends the entry, and checks the time limit of a
+command.
 
 Invariants:
 
 - The executor never writes to the store. Its results are valid only if `apply` accepts the entry.
-- Each executed command gets the next revision, also if it fails, and its session stores the result
-  in the same entry. A repeated request gets the stored result, and does not run.
-- A command that would exceed the quota leaves no trace: no change, revision or stored result.
-- The time and the elapsed time of the commands never go back.
-- A batch has a limit in bytes and in seconds, so it may answer only the first requests.
+- Each executed command gets the next revision, also if it fails, and its session records the
+  request in the same entry. A repetition does not run. It gets the result if that is still stored.
+- But a call that would enlarge the data beyond the quota is refused, and gets no revision and no
+  stored result. A batch with only such refusals has no entry.
+- `context().now` and `context().elapsed` never go back from one command to the next.
+- A batch ends after the request with which it exceeds 1 MiB or 50 ms. So it may answer only the
+  first requests of its `ExecutorJob`.
 """
 
 from __future__ import annotations
@@ -61,7 +68,8 @@ from raftify.objects.values.methods import encode_failure
 from raftify.raft.client.session import Session
 from raftify.raft.wire.problem import Problem
 
-#: A batch takes no further request above this size, so that its first callers do not wait long.
+#: A batch takes no further request after its changes and results have exceeded these bytes, so that
+#: its first callers do not wait long.
 _BATCH_BYTES: Final = 1 << 20
 #: The same limit for the duration of a batch. It is not shorter, because each entry costs the
 #: members milliseconds: with short batches, a busy leader would create more entries, and get busier

@@ -1,34 +1,41 @@
 """Pipeline: takes the requests on the leader, has them executed, and appends their entries.
 
-The leader runs a command before its entry is committed. If the next command waited for that
-commit, the cluster would run one command for each round trip. So the pipeline has batches of
-requests executed while up to three earlier entries are being replicated. A batch reads the changes
-of these entries from the executor's *overlay*. But an entry can be refused, and then the results of
-all later batches are invalid, too.
+The leader runs a command before its entry is committed. If the next command waited for that commit,
+the cluster would run one command for each round trip. So the pipeline has batches of requests
+executed while up to three earlier entries are being replicated. A batch reads the changes of these
+entries from the executor's memory, its *overlay*. But an entry can be refused, and then the results
+of all later batches are invalid, too.
 
 A request waits in a queue. `Executor` runs it in a batch, on a thread or in a child process. The
 pipeline appends one entry for the batch, and answers the callers when this node has applied it.
-The steps of timers and effects have a second queue, and share the batches with the requests.
+While entries are being replicated, the next batch can wait up to 20 ms for more requests. The
+pipeline also runs the `Scheduler` of timers and effects. Its transactions, called steps, have a
+second queue, and share the batches with the requests.
 
 For example, the entries A and B are appended, and B has read the changes of A. The log refuses A.
-`apply` then rejects B, because B names A as its base. The pipeline waits until both have failed,
-and returns their requests to the front of the queue. The next batch starts with an empty overlay,
-and runs the requests again. The callers notice only a delay.
+`apply` then rejects B, because B names A as its predecessor. The pipeline waits until both have
+failed, and returns their requests to the front of the queue. The next batch starts with an empty
+overlay, and runs the requests again. The callers notice only a delay.
 
-`lead` runs for one term. If the store lacks the shape of the class or the UID of the cluster, the
-first entry stores them. At the end of the term, the queued requests fail with NotLeader, so their
-callers go to the next leader. A command that exceeds its time limit is abandoned, and its batch
-runs again with a stored failure in its place.
+`lead` runs for one term. Commands wait until the store has the UID of the cluster and the
+description of this leader's class. `shapes.py` decides whether the leader stores it, transfers its
+role, or refuses the commands. They also wait during a leader transfer, and while the store is not
+usable. On a follower and at the end of the term, the queued requests fail with NotLeader, so their
+callers go to the next leader.
+
+The pipeline checks the time limit of each command, by default 5 s. After the limit, it drops the
+whole batch and executes it again. The slow command then gets CommandFailed without running.
 
 Invariants:
 
 - A caller gets a result only after `apply` has accepted its entry, also if the command has raised.
-  Otherwise a deposed leader could answer from an old state. Only a batch that has nothing but
-  refusals by the quota and searches for jobs that found none needs no entry.
+  Otherwise a deposed leader could answer from an old state. Only refusals by the quota, and
+  searches that find no due job, can be answered without an entry.
 - An entry is appended once. After a refusal, its requests are executed again. If the outcome of the
   entry is unknown, or another execution cannot help, the callers get the error instead.
 - One batch is executed at a time. A new term waits for the batch of an earlier term.
-- A command that exceeds its time limit is not sent to the next leader, which it would block, too.
+- If a command exceeds its time limit, and the term ends before that failure is appended, the
+  pipeline does not answer. NotLeader would send the command to the next leader, and block it, too.
 """
 
 from __future__ import annotations
@@ -75,8 +82,8 @@ from raftify.raft.wire.problem import Problem
 DEFAULT_TIME_LIMIT: Final = 5.0
 #: The highest number of requests in one `ExecutorJob`, without the steps of timers and effects.
 _MAX_REQUESTS: Final = 512
-#: An `ExecutorJob` takes no further request above this size in bytes. All of it is copied to the
-#: child process, although the executor may run only its first request.
+#: An `ExecutorJob` takes no further request after its requests have exceeded these bytes. The
+#: executor may run only the first request, and the others must then be sent again.
 _JOB_BYTES: Final = 1 << 20
 #: Each time that this many bytes have been queued, the requests whose deadline has passed are
 #: removed. The limits of the Raft layer do not count them, so they could fill the memory.
@@ -434,7 +441,7 @@ class Pipeline:
         future.add_done_callback(partial(self._on_applied, appended))
 
     def _warn(self, large_field: Problem) -> None:
-        """Show the warning until no command has changed the field for `WARNING_SECONDS`."""
+        """Show the warning until no command has used the field for `WARNING_SECONDS`."""
         set_problem = self._replica.set_problem
         set_problem(large_field)
         if large_field.name in self._warning_ends:

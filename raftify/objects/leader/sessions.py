@@ -1,9 +1,10 @@
-"""Sessions: lets the leader run a repeated command only once (thesis section 6.3).
+"""Sessions: lets a repeated command take effect at most once (thesis section 6.3).
 
-A caller that has lost a response repeats its request with the same session id and number. The
-`SessionTable` of a state machine filters repetitions when it applies an entry. That is too late
-here, because the leader runs a command before its entry exists. So the sessions and their results
-are records in the store, and the executor asks `Sessions` before it runs a command.
+A caller first opens a session, and then numbers its requests. If it has lost a response, it repeats
+the request with the same session id and number. The `SessionTable` of a state machine filters
+repetitions when it applies an entry. That is too late here, because the leader runs a command
+before its entry exists. So the sessions and their results are records in the store, and the
+executor asks `Sessions` before it runs a command.
 
 One `Sessions` object exists for each batch. `finish` returns the changed records, which become a
 part of the batch's entry. For example, request 3 runs, and its entry has the changes of the command
@@ -11,16 +12,22 @@ and the result. If `apply` accepts that entry, a repetition gets the stored resu
 next leader. If the entry is lost or rejected, so is the result, and the repetition runs again.
 
 Each request names the lowest number for which its caller still waits. This *confirms* the lower
-numbers, and their results are deleted. Unused sessions expire: each entry can continue a search for
-them by a small step.
+numbers, so their results can be deleted, and a repetition is refused. A session can be deleted
+after ten minutes without use: each entry can continue a search for such sessions by a small step. A
+request of a deleted session gets `Refusal.EXPIRED`, and does not run.
+
+The number of sessions and the bytes of their results are limited. A session belongs to an *owner*:
+the caller's identity with TLS, and one common value without TLS. An owner may use only as much of a
+limit as remains free, so at most about half. At its limit, the owner loses one of its own sessions,
+or the request gets `Refusal.TOO_MANY`.
 
 Invariants:
 
-- The changes of a command and its result are in the same entry.
+- The changes of a command and its result are in the same entry. A failure is a result, too.
 - A request takes effect at most once, whatever results are stored. A large result that does not fit
-  is dropped, but its number stays. A repetition then gets `Refusal.NO_RESULT`, and does not run.
-- A session belongs to an *owner*, which identifies the caller. An owner may use as much of each
-  limit as remains free. So one owner takes at most half, and removes nothing of another owner.
+  reaches the first attempt, but only its number is stored. A repetition then gets
+  `Refusal.NO_RESULT`, and does not run.
+- The limits never remove a session or a stored result of another owner.
 """
 
 from __future__ import annotations

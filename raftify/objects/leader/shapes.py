@@ -1,17 +1,23 @@
 """Only a member with the stored shape executes commands. This module changes that shape.
 
 During a rolling release, the members have different classes. A leader with an old class would drop
-the fields that it does not know, without an error. So the store contains the shape of the data
-(`values/shape.py`), and a leader with another shape runs no command. `ShapeSwitch` decides what it
-does instead, and `shape_changes` computes the transaction of a switch.
+the fields that it does not know, without an error. So the store contains the *shape* of the data:
+the fields, their types and the version of the class (`values/shape.py`). A leader with another
+shape runs no command. `ShapeSwitch` decides what it does instead. It may store its own shape, which
+is a *switch*, and `shape_changes` computes that transaction. The first leader of a new cluster
+stores its shape at once.
 
 For example, three members have release 1. Node 1 gets release 2 and is elected. Node 2 still has
 the stored shape, so node 1 transfers the leadership to it. When no reachable voter has the stored
 shape any more, and a majority has the new one, the leader stores the new shape. That transaction
-adds the defaults of new fields, deletes removed fields, and turns dicts into tables. If a switch is
-not allowed, the leader tries another voter, or refuses the commands with the reason.
+adds the defaults of new fields, deletes removed fields, and turns dicts into tables. A large dict
+is copied in several entries before it. If a switch is not allowed, the leader tries another voter,
+or refuses the commands with the reason.
 
-Reads do not wait for the switch. `ShapeView` shows them the records as they would be after it.
+Reads do not wait for the switch. `ShapeView` shows them the stored dicts as the tables of the new
+class. Followers, too, report a conflict between their class and the stored shape in the status, and
+a key of a dict that its future table would refuse. `ShapeSwitch` also answers `raftify-cli
+accept-shape`.
 
 Invariants:
 
@@ -21,7 +27,7 @@ Invariants:
 - A change that would make records unreadable is always refused. A loss of data needs `removes` in
   the class, or an administrator's `accept-shape`, which is valid only while that request waits.
 - A member whose class would misread the records, or lacks a stored field that is not in `removes`,
-  refuses reads.
+  refuses reads with ShapeMismatch.
 """
 
 from __future__ import annotations

@@ -1,20 +1,25 @@
 """Template: the member's side of the process that forks its children; see `child_main`.
 
+With `subprocess=True`, commands run in a child process. The template is a process that imports the
+user's class once, and then forks each child in milliseconds. `ChildRunner` (`child.py`) decides
+when a child starts or ends, and sends it the requests.
+
 `start` runs a new interpreter, and waits until it has imported the user's class. `fork` passes one
-end of a new socket to this template process, which forks a child for it. `end_child` lets the
-template kill the child, and returns its exit code and its stack. Eight bytes of shared memory hold
-the position of the child's running request.
+end of a new socket to this template process, which forks a child for it. If the template has ended,
+`fork` first starts a new one. `end_child` lets the template kill the child, and returns its exit
+code and its stack. Eight bytes of shared memory hold the position of the child's running request.
 
 The template imports the class from the files, so it could get other code than the member runs. For
 example, the template is killed on Tuesday, and a deploy has replaced the files on Monday. `fork`
 would start a new template with the new release, under a member with the old one. So `ClassCode`
-remembers the size and the modification time of each imported file, and `start` raises ConfigError
-if one has changed.
+remembers the size and the modification time of each file that the program had imported when it
+created the `Node`. `start` raises ConfigError if one has changed. A template that keeps running is
+not checked again.
 
 Invariants:
 
-- The files are checked before and after the import. The template also compares the shape and the
-  bytecode of the commands.
+- The files are checked before and after the import. The template also compares the fields of the
+  class and the bytecode of the commands.
 - The template has at most one child, so call `end_child` before the next `fork`.
 - The environment of the template lacks the variables with the cluster's secret.
 """

@@ -1,20 +1,23 @@
-"""The threads that run the user's code, and their end after a time limit.
+"""The threads that run commands and reads, and their end after a time limit.
 
-Commands and reads run on threads, so that they do not block the event loop. Python cannot kill a
-thread. After a time limit, the member therefore abandons the thread: it logs the stack, raises
-`Interrupted` in the thread, and uses a new thread for later work.
+Commands and reads run on threads, so that they do not block the event loop. `pipeline.py` and
+`reads.py` check the time limits, but Python cannot kill a thread. So they let `Threads` abandon the
+thread: it logs the stack, and raises `Interrupted` in the thread. Later work gets a new thread.
+Effects have other threads, which are not abandoned (`jobs/effect_runs.py`).
 
 The exception ends a loop in Python, but not a call of C code or the wait for a lock. For example, a
 command calls `time.sleep(3600)`. After its time limit of 5 s, the command fails, and its thread is
 abandoned. One second later the thread is still alive. Such a thread can slow the member down, so
-`Threads` reports it in the status, and a leader tries to transfer its leadership.
+`Threads` reports it in the status until it ends. If the member leads at that first check, it tries
+to transfer its leadership. `Threads` also counts the abandoned threads, which `reads.py` limits,
+and holds the background tasks of the member.
 
-`Runner` is the pipeline's interface to the executor. `ThreadRunner` implements it with such a
-thread, and `ChildRunner` with a child process.
+`Runner` is the pipeline's interface to the executor. `ThreadRunner` implements it with one thread,
+and `ChildRunner` with a child process.
 
 Invariants:
 
-- An abandoned thread gets no further work, and its executor is replaced, too.
+- An abandoned thread gets no further work. `ThreadRunner` replaces its executor, too.
 - The snapshot of an abandoned executor is closed, so the file of the store does not grow for it.
 - Each thread that does not end causes at most one leader transfer.
 """

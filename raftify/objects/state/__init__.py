@@ -1,4 +1,4 @@
-"""`State` and `Table`: runs one command or read on records. This folder does not use Raft.
+"""`State` and `Table`: runs one command or read on records. This folder needs no running node.
 
 state.py        `State`, `command` and `query`
 memory.py       the records of an instance that a test creates

@@ -1,17 +1,24 @@
 """`context`, and the scope of a running command or read with its limits.
 
 A method of the user gets only `self` and its arguments. It calls `context()` for the revision and
-the clocks, and to schedule or cancel jobs. A command or read finds its `Context` through the
-`Scope` of its thread. An effect has no scope, and uses a context variable, because many `async`
-effects share one thread.
+the clocks, for random numbers, and to schedule or cancel jobs: timers and effects
+(`scheduling.py`). An effect gets its idempotency key from it. Outside of a command, read or effect,
+`context()` raises ConfigError.
 
-`Scope` is the internal state of one running command or read. It counts the records that stay in
-memory, and it remembers a fatal error, because the user's code can catch any exception. For
-example, a command changes 100,001 records in a loop with `except Exception: continue`. The last
+A command or read finds its `Context` through the `Scope` of its thread. An effect has no scope, and
+uses a context variable, because many `async` effects share one thread.
+
+`Scope` is the internal state of one running command or read. It limits the records that stay in
+memory to 100,000 and 64 MiB. These are the changed records of tables, and the mutable ones that a
+command has loaded. `transaction.py` limits the size of the changes. The scope also remembers a
+fatal error, because the user's code can catch any exception.
+
+For example, a command changes 100,001 records in a loop with `except Exception: continue`. The last
 record exceeds the limit, so the scope stores the error in `failure` and raises it. The loop catches
 the error, and the command returns. `StateTransaction.run` then raises `failure` again, so the
-incomplete work is not committed. An error of the store and the time limit (`Interrupted`) use
-`failure` in the same way.
+incomplete work is not committed. An error of the store uses `failure` in the same way. So does
+`Interrupted`, which the member raises in the thread after the time limit. This module does not
+measure that time.
 
 Invariants:
 

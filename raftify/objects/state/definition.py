@@ -1,12 +1,18 @@
 """Definition: the fields, commands and queries of a `State` class.
 
-The definition is built once for each class, usually when the class is defined. It compiles the type
-hints, computes the shape, and checks the other attributes of the class. So a class that cannot be
-replicated raises ConfigError before it has stored any data.
+The definition is built once for each class, when the class is defined. If a type hint names a class
+that is defined later, it is built at the first use. It has the codecs of the fields and methods
+(`values/`), the periods of the periodic commands, and the shape: the description of the fields that
+the store keeps. `method_of` finds the command or query for a function such as `Bank.deposit`.
 
-It also replaces each field of the class by a descriptor, `_Attribute`. The first use of
-`self.deposits` in a command calls this descriptor, which loads the record into the `__dict__` of
-the instance. Later uses find the value there, at the speed of a normal attribute.
+A class that cannot be replicated raises ConfigError before it has stored any data. Examples are a
+class with `__init__` or `@dataclass`, a mutable attribute that is neither a field nor marked as a
+constant, and a method that overrides a command without a decorator.
+
+The definition also replaces each field of the class by a descriptor, `_Attribute`. The first use of
+`self.deposits` in a command calls this descriptor, which lets the transaction load the value, or a
+`Table` object, into the `__dict__` of the instance. Later uses find the value there, at the speed
+of a normal attribute.
 """
 
 from __future__ import annotations

@@ -1,21 +1,28 @@
 """`effect`: a function that a command schedules, and that can use the network.
 
 A command can run again or be undone, so it must not charge a card or send a mail. It schedules an
-effect instead, which the leader runs after the commit (`jobs/effect_runs.py`). This module has the
-decorator, its limits, and the registry of all effects of the process.
+effect instead, which the leader runs after the commit (`jobs/effect_runs.py`). After a failure, the
+effect is repeated (`jobs/steps.py`), so it can happen more than once.
 
-A job stores only the name of the function. For example, a command on node 1 schedules `charge`, and
-node 1 fails. Node 2 becomes leader, finds "charge" in the job, and looks it up in its own
-`EFFECTS`. The name lacks the module, so the function can move between releases.
+This module runs no job. It has the decorator, which checks the function and stores its limits, and
+`EFFECTS`, the registry of all effects of the process. It also defines `EffectFailure`, which a
+command can receive instead of the result of an effect, and `CURRENT`, which holds the running
+command or read of a thread.
+
+The stored job has the arguments and the name of the function, but not its code or its module. For
+example, a command on node 1 schedules `charge`, and node 1 fails. Node 2 becomes leader, finds
+"charge" in the job, and looks it up in its own `EFFECTS`. So a release can move the function to
+another module.
 
 Invariants:
 
 - A job can select only a function with `@effect`.
-- Two modules cannot define effects with the same name. If one module defines a name twice, a
-  command can schedule only the later definition.
-- An effect that was defined or imported inside a method cannot be scheduled, because the next
-  leader may never have run that method.
-- A command or read cannot call an effect directly.
+- Two modules cannot define effects with the same name, unless they are the same file. If one module
+  defines a name twice, a command can schedule only the later definition.
+- An effect cannot be scheduled if `@effect` ran during a command or read, for example because the
+  command was the first to import its module. The next leader may never have run that command.
+- A direct call of an effect raises ConfigError in a command or read. Elsewhere, it runs the
+  function at once, without its limits.
 """
 
 from __future__ import annotations
@@ -99,7 +106,7 @@ class EffectFunction(Generic[P, R, Returned]):
 
     @functools.cached_property
     def _method(self) -> Method:
-        """The codec of the arguments. Its creation fails while a hint names an undefined class."""
+        """The codec of the arguments. It raises while a type hint names an undefined class."""
         return Method(self._function, "effect", self.name)
 
 
@@ -165,15 +172,16 @@ def effect(
 
     Args:
         attempts: the maximum number of attempts. The delay between them begins with 1 s, and
-            doubles up to 10 min. After the last attempt, the job is a dead letter, unless the
-            command of `then` accepts an `EffectFailure`.
+            doubles up to 10 min. After the last attempt, the job is a dead letter: it stays stored
+            until an operator retries or drops it. But if `schedule(...).then(command)` has named a
+            command that accepts an `EffectFailure`, that command gets the failure instead.
         timeout: seconds for one attempt. A coroutine is then cancelled, as at the end of the
             leadership. A thread cannot be cancelled, and counts for `concurrency` until it ends.
         concurrency: the number of jobs of this effect that run at a time.
 
     Raises:
         ConfigError: an argument or a type hint is invalid, or another module has an effect with
-            this name. Jobs store only the name, so that the function can move to another module.
+            this name. A job stores the name without the module, so that the function can move.
     """
     limits = EffectLimits(
         check_int("attempts", attempts, 1),

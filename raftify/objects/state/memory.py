@@ -8,14 +8,19 @@ command or query gets a normal transaction on the same records in memory::
     bank.accounts["a"] = 5    # a change in `DirectAccess`
     bank.withdraw("a", 9)     # stores that change, and then runs in a new transaction
 
-If `withdraw` raises, its changes are dropped, and the account still has 5.
+If `withdraw` raises, its changes are dropped, and the account still has 5. A direct change is
+encoded only at the next call, so a value of the wrong type raises there.
+
+This module has no time limit and no scheduler. Timers and effects are only stored; the tools of
+`raftify.testing` run them.
 
 Invariants:
 
-- Arguments, results and declared exceptions are encoded and decoded, as in a cluster. Only an
-  undeclared exception reaches the test unchanged, so that the test shows its stack.
+- Arguments, results and the exceptions in `raises` are encoded and decoded, as in a cluster. Each
+  other exception reaches the test unchanged, so that the test shows its stack.
 - The limits for the size of a transaction apply to commands, but not to direct changes.
-- After a call, an object that the test has read earlier is a copy. Changing it stores nothing.
+- After a call, a value that the test has read earlier is a copy. Changing it stores nothing. A
+  `Table` object stays valid.
 """
 
 from __future__ import annotations

@@ -4,8 +4,10 @@ A command must see the changes of earlier commands before the store has them, an
 the changes of the same command. An overlay keeps such changes in memory, and merges them with the
 records of the `Reader` below it. It never writes to that reader.
 
-A change is a new value, a deleted key, or a deleted range. A range is stored only as its two
-bounds, as a hidden range, so `clear` does not depend on the number of records.
+A change is a new value, a deleted key, or a deleted range. A deleted range removes the overlay's
+own values in it, and becomes a *hidden range*: two bounds between which the records of the reader
+below are not visible. So `Table.clear` need not read the stored records. One `update` applies its
+ranges first, and then its keys.
 
 Scans add hidden ranges, too. For example, a table is used as a queue, and 1,000 commands each
 delete its first record. The reader below still has these records, so command 1,000 would have to
@@ -15,7 +17,7 @@ behind them.
 Invariants:
 
 - The reader below does not change while the overlay is used.
-- A key in `_records` has priority over the hidden ranges and over the reader below.
+- A changed key has priority over the hidden ranges and over the reader below.
 - A range that a scan hides contains no visible record of the reader below, so it changes no result.
 - A running scan is invalid after `update`. The caller must start a new scan.
 """

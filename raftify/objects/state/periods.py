@@ -1,7 +1,14 @@
 """The times of a periodic command: an interval, or `Cron`.
 
 A period has a start and an end, and the command runs at its end. `jobs/steps.py` stores the current
-period, and uses these functions to compute the next one.
+period, uses these functions to compute the next one, and creates the job that runs the command.
+
+After an outage, the command runs once for all missed periods. An interval keeps its rhythm, so a
+late run does not delay the later ones. A `Cron` has five fields and a time zone, and follows
+daylight saving time.
+
+This module also checks the argument `every`. An interval below 0.1 s, an invalid expression and an
+unknown zone raise ConfigError.
 """
 
 from __future__ import annotations

@@ -1,9 +1,11 @@
 """The jobs that one command schedules or cancels. They are stored with its other changes.
 
-A job must exist exactly if its command is committed. So `context().schedule` starts nothing. It
-checks and encodes the call, and adds a `JobRecord` to the `JobChanges` of the transaction. `named`
-and `then` edit this pending job. At the end of the command, `finish` turns the pending jobs into
-changes of records (`store/jobs.py`), and the leader later runs them (`jobs/`).
+A job is a timer, which runs a command later, or the call of an effect. It must exist exactly if the
+command that has scheduled it is committed. So `context().schedule` starts nothing. It checks and
+encodes the call, which may have 256 KiB, turns a delay into a time of the leader's wall clock, and
+adds a `JobRecord` to the `JobChanges` of the transaction. `named` gives this pending job a name,
+and `then` adds a command for the result of an effect. At the end of the command, `finish` turns the
+pending jobs into changes of records (`store/jobs.py`), and the leader later runs them (`jobs/`).
 
 Each job has a key and a name. The key is a UUID that is computed from the cluster uid, the revision
 and the job's number in its command. The name is the key, unless the program chooses one. For
@@ -13,8 +15,8 @@ which replaces the timer by one with a new key. `cancel("expire-17")` deletes it
 Invariants:
 
 - At most one stored job has a given name, and no two committed jobs have the same key.
-- A new job does not delete a dead letter with its name. The dead letter gets its key as its name,
-  and stays for the operator. `cancel` does delete it.
+- A dead letter is a job that has failed finally, and waits for an operator. If a command schedules
+  a job with its name, the dead letter stays, and gets its key as its name. `cancel` does delete it.
 - The arguments are encoded when the job is scheduled, so later changes of them have no effect.
 """
 

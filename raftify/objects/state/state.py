@@ -1,15 +1,22 @@
 """`State` and its decorators.
 
-An instance of a `State` class is a view of the records for one transaction, which is its
-`_raftify_transaction`. The framework creates a new instance for each command and read. `Bank()`
-creates one whose records are in memory (`memory.py`).
+A program derives its class from `State`. That builds the `Definition` of the class, which checks it
+(`definition.py`), and takes the class arguments `version` and `removes` for later releases.
 
-`@command` and `@query` replace the method by a wrapper with a `Marker`, from which `Definition`
-learns the methods of the class. A direct call such as `self.deposit(...)` goes through this wrapper
-to the transaction of the instance.
+An instance is a view of the records for one transaction (`transaction.py`). The framework creates a
+new instance for each command and read. `Bank()` creates one whose records are in memory
+(`memory.py`).
 
-Only fields are stored. So `State` raises ConfigError for an assignment that would be lost, such as
-`self.depsits = 1`, and for a use of the instance after its transaction.
+`@command` and `@query` check their arguments, and refuse coroutines and generators. They replace
+the method by a wrapper with a `Marker`, from which `Definition` learns the methods of the class. A
+direct call such as `self.deposit(...)` goes through this wrapper to the transaction of the
+instance. Within a command, the call is a part of the same transaction. On `Bank()`, it starts a new
+one.
+
+Only fields are stored. So `State` raises ConfigError for an assignment to a name that is neither a
+field nor a property, such as `self.depsits = 1`. It also refuses to replace a table, to delete a
+field, to assign to a field in the class, and to use a field after its transaction. A read can
+assign to a field, and that change is dropped.
 """
 
 from __future__ import annotations

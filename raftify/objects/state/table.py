@@ -2,21 +2,23 @@
 
 A table can be larger than the memory, but a command must be able to use it like a dict. So a
 `Table` object exists only for one transaction. It reads records on demand, and keeps its changes in
-memory until the transaction collects them.
+memory until the transaction collects them. Scans are in key order, and a key that does not match
+the type hint raises TypeError.
 
 For example, a command runs `self.accounts["a"].balance += 1`. The table decodes the record, and
 keeps the object in `_values` and the stored bytes in `_old`. It does not notice the change. At the
 end, `_collect` encodes each kept object, and reports those whose bytes differ. A read keeps no
-loaded objects, and neither does a table of immutable values.
+loaded objects, and neither does a table of immutable values. Assigned values are always kept. The
+number and the size of the kept records are limited (`context.py`).
 
 A scan must also show the keys that this transaction has inserted, and omit the deleted ones. For
 that, the table has a private `Overlay`, which knows only which keys exist. `delete_range` and
-`clear` are stored as one range, and the number of records is a separate record, so `len` needs no
-scan.
+`clear` are stored as one range. The number of records is a separate record, so `len` needs no scan.
+To keep that number right, `delete_range` with a bound reads its records.
 
 Invariants:
 
-- For a key in `_values`, that entry is the current value. The view and the overlay may be older.
+- For a key in `_values`, that entry is the current value. The store and the overlay may be older.
 - Within a command, each lookup of a mutable value returns the same object.
 - A loop may change the table. It never visits a key that was inserted after its start, so it ends.
 - The table writes nothing to the store, and raises ConfigError after the end of its transaction.

@@ -1,25 +1,33 @@
 """Runs one command or read on a view of the records, and collects the changes.
 
 A command is ordinary Python code on ordinary objects, but it must take effect completely or not at
-all. So it never works on shared objects. Each transaction creates a new instance of the class, and
-decodes a field when the code first uses it. At the end, it encodes the used values again, and
-compares them with the stored bytes. The differences are its `Changes`.
+all. So it never works on shared objects. Each transaction gets a *view*, which is a `Reader` of the
+encoded records. It creates a new instance of the class, and decodes a field when the code first
+uses it. At the end, it encodes the used values again, and compares them with the stored bytes. The
+differences are its `Changes`, together with the timers and effects that it has scheduled or
+cancelled.
 
 For example, `transfer` subtracts 5 from account "a", and then raises KeyError for account "b". The
 transaction discards its objects, so nothing has to be undone. Its `CommandOutcome` has the encoded
 error as its result, and no changes. Without the error, the outcome would have the result and two
 changed records. The executor puts the outcome into a log entry.
 
+The outcome also says by how much the data grows, for the executor's check of the quota. It has a
+warning if the command has used a field of 32 KiB or more that is not a table. An exception that is
+not in the method's `raises` is logged, once for each method and exception class.
+
 Invariants:
 
 - A transaction only reads its view. The caller decides whether the changes are stored.
-- A read returns no changes, and cannot call a command. A command that calls another method runs it
-  in the same transaction.
-- The changes and the result have at most `MAX_TRANSACTION_BYTES`. A larger command fails here,
-  because `apply` cannot refuse an entry for its size.
+- A read can change its objects, but returns no changes, and cannot call a command. A command that
+  calls another method runs it in the same transaction.
+- The changes and the result of a command have at most `MAX_TRANSACTION_BYTES`. A larger command
+  fails here, because `apply` cannot refuse an entry for its size.
 - `run_command` and `run_query` return each error of the user's code as an encoded result. Only
-  `Interrupted` and an error of the store are raised.
-- After the end, the instance and its tables raise ConfigError, because the view may be closed.
+  `Interrupted`, after a time limit, and an error of the store are raised. `run_function`, for a
+  read with a function such as a lambda, encodes nothing and raises each exception.
+- After the end, the instance and its tables raise ConfigError, because the view may be closed. So a
+  result that is a table, an iterator or the instance is refused.
 """
 
 from __future__ import annotations
