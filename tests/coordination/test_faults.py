@@ -28,11 +28,14 @@ def test_the_guarantees_hold(seed: int) -> None:
 
 
 def test_a_seed_repeats_its_digest_in_another_process() -> None:
-    """The other process has another process id, other string hashes and other memory addresses."""
-    program = "from tests.coordination.fault_run import run_seed; print(run_seed(2).digest)"
+    """The other process has another process id, other string hashes and other memory addresses.
+
+    The run of this seed has a recovery, which also needs random ids.
+    """
+    program = "from tests.coordination.fault_run import run_seed; print(run_seed(1).digest)"
     environment = {**os.environ, "PYTHONHASHSEED": "1"}
     output = subprocess.check_output([sys.executable, "-c", program], cwd=TOP, env=environment)
-    assert output.decode().strip() == run_seed(2).digest
+    assert output.decode().strip() == run_seed(1).digest
 
 
 def ending(changes: dict[str, str]) -> Callable[[Any], Any]:

@@ -65,7 +65,7 @@ class SnapshotFiles:
 
     def __init__(self, directory: Directory, make_id: MakeId = secrets.token_hex) -> None:
         self.directory = directory
-        self._make_id = make_id
+        self.make_id = make_id
         self._pending = PendingSnapshots()
         self._latest = SnapshotDescriptor()
 
@@ -93,12 +93,12 @@ class SnapshotFiles:
 
     def create_sink(self, file_id: str) -> FileSink:
         """Create a file; see `StableStorage.create_snapshot_sink`."""
-        file_id = file_id or self._make_id(16)
+        file_id = file_id or self.make_id(16)
         if not (file_id.isascii() and file_id.isalnum()):
             raise StorageError(
                 f"invalid snapshot file id {file_id!r}: use ASCII letters and digits"
             )
-        name = f"{file_id}.{self._make_id(4)}{UNFINISHED_SUFFIX}"
+        name = f"{file_id}.{self.make_id(4)}{UNFINISHED_SUFFIX}"
         return FileSink(self, file_id, self.directory, name)
 
     def add_finished_file(

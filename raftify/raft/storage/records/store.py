@@ -41,7 +41,6 @@ from dataclasses import dataclass, replace
 from itertools import accumulate
 from pathlib import Path
 from typing import BinaryIO, ClassVar, Final, Self, TypeVar
-from uuid import uuid4
 
 from raftify.concurrency.files import reject_links
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
@@ -443,11 +442,12 @@ class RecordStorage(StableStorage):
             identity = self._identity
             assert identity is not None
             if self._was_copied:
-                identity = replace(identity, store_id=uuid4().hex)
+                identity = replace(identity, store_id=self._files.make_id(16))
             own = recovered_peer(view.state.membership, identity, address)
             last_term = self.term(view.state.last_index)
             entries = self._entries_with_high_terms()
-            change = plan_recovery(view.state, own, uuid4().hex, last_term, entries)
+            cluster_uid = self._files.make_id(16)
+            change = plan_recovery(view.state, own, cluster_uid, last_term, entries)
             meta: dict[bytes, bytes | None] = {
                 schema.IDENTITY_KEY: schema.encode_identity(identity),
                 schema.ORIGIN_KEY: schema.encode_origins(existing_origins(self._origin)),
