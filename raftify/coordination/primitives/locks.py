@@ -232,7 +232,6 @@ class Election:
         last: StoredKey | None = StoredKey(b"")
         while True:
             page = await connection.read_with_retries(Coordination.contenders, self._name)
-            # The dict keeps the order of the tokens, so its first key is the leader.
             contenders = {kv.key: kv for kv in page.kvs}
             async with connection.try_watch(prefix, prefix_end(prefix), page.revision) as stream:
                 # The writes of each new revision. The first group is empty, so that the loop
@@ -245,10 +244,15 @@ class Election:
                             # The key was deleted, or is not a contender of this election.
                             if lock_of(kv) != prefix:
                                 del contenders[kv.key]
-                        if (leader := next(iter(contenders.values()), None)) != last:
+                        leader = min(contenders.values(), key=_token_of, default=None)
+                        if leader != last:
                             yield _name_of(last := leader)
                     kvs = [event.current for event in await stream.next()]
                     revisions = [[*group] for _, group in groupby(kvs, lambda kv: kv.mod_revision)]
+
+
+def _token_of(contender: StoredKey) -> int:
+    return contender.create_revision
 
 
 def _name_of(leader: StoredKey | None) -> str | None:

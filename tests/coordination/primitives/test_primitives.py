@@ -533,6 +533,22 @@ async def test_closing_ends_holders_and_waiters(cluster: Cluster, probe: Probe) 
 
 
 @connected
+async def test_a_watch_orders_contenders_as_the_store_does(cluster: Cluster, probe: Probe) -> None:
+    """A client of etcd can attach a lease to a key that is older than the leader's key."""
+    election = cluster.election("e")
+    leaders = election.watch()
+    await probe.call(Coordination.put, Put(b"e/7", b"old"))
+    assert await anext(leaders) is None
+    async with cluster.lock("e"):
+        await anext(leaders)
+        await probe.call(Coordination.grant, 60, 7)
+        await probe.call(Coordination.put, Put(b"e/7", b"old", lease=7))
+        assert await asyncio.wait_for(anext(leaders), 5) == await election.leader() == "old"
+        await probe.call(Coordination.revoke, 7)
+    await leaders.aclose()
+
+
+@connected
 async def test_a_leader_is_cancelled_and_campaigns_again(cluster: Cluster, probe: Probe) -> None:
     election, tokens = cluster.election("e", ttl=2), []
     leaders = election.watch()
