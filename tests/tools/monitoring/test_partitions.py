@@ -10,6 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
+from raftify import ProblemKind
 from raftify.errors import RaftifyError
 from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.poller import ClusterPoller
@@ -245,7 +246,7 @@ async def test_random_loss_is_mostly_one_line_with_the_member(
     await write(cluster, 10)
     seen = [(await status_under_load(cluster, 3)).problems for _ in range(11)]
     causes = [[(problem.kind, problem.node_id) for problem in problems] for problems in seen]
-    assert causes.count([("network", node_id)]) > len(causes) / 2
+    assert causes.count([(ProblemKind.NETWORK, node_id)]) > len(causes) / 2
     assert all(label(node) in problem.text for problems in seen for problem in problems)
 
 
