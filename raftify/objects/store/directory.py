@@ -2,7 +2,8 @@
 
 Writes to the LMDB file are not synced, because the log is already durable. After a power failure,
 the file can have a mixture of old and new pages, and LMDB cannot detect that. So the file is used
-again only after a clean stop (decision 36). The directory has these files::
+again only after a clean stop (decision 36). The node then gives this class a *checkpoint*: bytes
+that say to which cluster, node and log position the records belong. The directory has these files::
 
     CURRENT       the name of the file that is in use, also for readers in other processes
     1f0c9e2a.mdb  the records; LMDB adds a file with the suffix "-lock"
@@ -12,6 +13,9 @@ For example, a member stops at index 900. `close` syncs the records, and then wr
 next start, the node finds that this checkpoint matches its log, and `resume` opens the file. If the
 member then crashes, CLEAN is missing. The node calls `clear`, and builds the records again from its
 snapshot and its log.
+
+`create` writes a new file, empty or from a snapshot, and deletes the previous one. `open_readers`
+lets another process read the current file. `lmdb_file.py` reads and writes the records in a file.
 
 Invariants:
 

@@ -1,15 +1,20 @@
 """The records of timers and effects, which are both called jobs.
 
+A timer runs a command later. An effect runs a function outside of a transaction, for example to
+send a mail. A *dead letter* is a job whose attempts have all failed; it stays for an operator. This
+module only stores and finds jobs. `objects/jobs/` decides when they run, and runs them.
+
 Millions of jobs can wait, so the leader keeps none in memory. It must find a job by its name, and
 the next due job without a search. So each job has two records in the store:
 
 - The `JobRecord`, under its name.
-- Its place: an index entry whose key sorts by time. A dead letter has its place in a separate list.
-  All other jobs have it in a queue.
+- Its *place*: an index entry. A job that waits or runs has its place in a queue, which is sorted by
+  time. A dead letter has its place in a separate list, which is sorted by name.
 
 All timers share one pair of queues, and each effect has a pair, so that an effect at its limit of
-`concurrency` delays no other job. The first queue of a pair is sorted by `time`, on the wall clock.
-The second one is sorted by `retry_at`, in elapsed time.
+`concurrency` delays no other job. The first queue of a pair has the jobs that wait for their `time`
+on the wall clock. The second one has the jobs that run, wait for a retry, or have no `time`. It is
+sorted by `retry_at`, in the seconds that leaders have measured (`Head.elapsed`).
 
 For example, a timer for 12:00 is WAITING in the first queue. At 12:00 its attempt begins: it
 becomes RUNNING, and moves to the second queue. If the command succeeds, the timer is deleted. If

@@ -17,7 +17,7 @@ Invariants:
 
 - `write` is one LMDB transaction, and a reader sees the file as it was when the reader was opened.
 - Damage is reported to `on_damage`, and raises StorageCorrupted. A failed background sync is also
-  reported as damage.
+  reported as damage. This module repairs nothing: the node builds the records again.
 - Each other failed write raises StorageFull and changes nothing, so it can be repeated.
 - Any thread can close a reader, also while another thread uses it. Later reads raise StorageError.
 """

@@ -1,9 +1,21 @@
 """The query with which a tool reads the records of a cluster in pages, without the user's class.
 
-The tool sends a `PageRequest` for a range of one field, for the sizes of the tables, or for the
-jobs. Any member answers with a `RecordPage`: the first encoded records, and the stored shape, with
-which the tool can show them (`values/display.py`). If `has_more` is set, the tool requests the rest
-of the range. Each page is a separate read, so the pages can show different revisions.
+A `PageRequest` selects one of three things:
+
+- With `field`: a range of the records of this field of the `State` class.
+- Without `field`: the number of records of each table.
+- With `has_jobs`: the timers and effects, first the dead letters and then the queues (`jobs.py`).
+  This request ignores `field`, `high` and `reverse`. The response also says whether the jobs are
+  paused, and has the periods of the periodic commands.
+
+`answer_page_query` returns a `RecordPage`: up to 1,000 encoded records or about 256 KiB. Each page
+also has the stored shape, which describes the fields and their types. With it, the tool can show
+the records (`values/display.py`). If `has_more` is set, the tool requests the rest of the range.
+Each page is a separate read, so the pages of a running cluster can show different revisions.
+
+This module has only the two messages and the function that answers. The tool sends the request as
+an ordinary query, so by default the leader answers it (`member.py`). For a data directory or a
+backup, the tool calls the function itself. An invalid request or response raises QueryFailed.
 
 A request cannot select the other records of the framework, because the sessions and the idempotency
 keys contain the results of other callers.
@@ -21,7 +33,7 @@ from raftify.objects.store.jobs import Jobs, Period
 from raftify.objects.store.records import COUNT, SHAPE, Reader, after_prefix, field_prefix
 
 MAX_PAGE_RECORDS: Final = 1000
-#: A page takes no further record above this size.
+#: A page takes no further record above this size in bytes.
 _PAGE_BYTES: Final = 1 << 18
 
 
@@ -31,7 +43,8 @@ class PageRequest(Struct, frozen=True):
     Attributes:
         field: the stored name of a field. With "", the keys are the prefixes of the tables, and the
             values are their numbers of records.
-        has_jobs: selects the jobs from the place `low` on instead; see `Jobs.listed`.
+        has_jobs: selects the jobs instead. Each key is then the key of a job's entry in its queue
+            or among the dead letters; see `Jobs.listed`. Only `low` and `limit` apply.
     """
 
     field: Annotated[str, Meta(pattern=r"^[^\x00]*$", max_length=500)] = ""

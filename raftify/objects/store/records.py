@@ -1,18 +1,24 @@
 """The keys of the records, the interface that reads them, and the log entry that changes them.
 
-The store is one sorted map from bytes to bytes. A plain field is one record, whose key is the
-stored name and a zero byte. The records of a table have this prefix, followed by the encoded key
-(`values/keys.py`), so a table is one range. The keys of the framework begin with a zero byte.
+The store is one sorted map from bytes to bytes. A plain field, which is not a table, is one record.
+Its key is the stored name of the field and a zero byte. The records of a table have this prefix,
+followed by the encoded key (`values/keys.py`), so a table is one range. The keys of the framework
+begin with a zero byte.
+
+A `ChangeEntry` has the changed records of a batch of commands, the changes of the callers'
+sessions, and the new `Head`. The `Head` is a record with the id, the revision and the time of the
+last accepted entry. This module only defines these formats, and stores nothing. The leader creates
+the entries (`leader/`), and `replica.py` checks and applies them.
 
 The leader computes an entry before the earlier entries are committed. If one of those is lost, the
-later entry has read data that never existed. So each entry has an id, and names the entry that it
-was computed on as its `base`. For example, entry (3, 8) has the base (3, 7). If the log refuses (3,
-7) but accepts (3, 8), the stored `Head` still has the id (3, 6). Each member then rejects (3, 8),
-and the leader executes its requests again.
+later entry has read data that never existed. So each entry has an id of a term and a counter, and
+names the entry that it was computed on as its `base`. For example, entry (3, 8) has the base (3,
+7). If the log refuses (3, 7) but accepts (3, 8), the stored `Head` still has the id (3, 6). Each
+member then rejects (3, 8), and the leader executes its requests again.
 
 Invariants:
 
-- No two executions have the same id.
+- No two entries have the same id. A batch that is executed again gets a new id.
 - An accepted entry changes its records, its sessions and the `Head` in one write. A rejected entry
   changes nothing.
 """

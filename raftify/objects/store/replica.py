@@ -6,20 +6,26 @@ entry, and a restart runs no command again.
 
 `apply` makes two checks. The leader's own program must have proposed the entry, because a client
 could otherwise write any record. And the entry must have been computed on the current state. For
-example, the stored head has the id (3, 6), and an entry has the base (3, 7). Its predecessor was
-lost, so each member rejects it.
+example, the last accepted entry has the id (3, 6), which is stored in the `Head`. The next entry
+was computed on (3, 7), which was lost. So each member rejects it with RejectEntry, and changes
+nothing.
+
+After an accepted entry, the replica updates its copies of the head and of the stored shape, and
+calls `on_applied`, from which the watches get their changes.
 
 The replica also opens readers for commands and reads, writes and installs snapshots, computes the
-digest that members compare, and opens and closes the file at a start and a stop. The other parts of
-the member report their problems to the node through it.
+digest that members compare, and opens and closes the file at a start and a stop. Without a data
+directory, it keeps the records in memory. The other parts of the member report their problems to
+the node through it.
 
 Invariants:
 
 - An entry is stored completely, with its sessions and its head, or not at all.
-- A snapshot and a digest come from one reader, so `apply` continues while they are computed.
+- A snapshot or a digest is computed from a reader that later writes do not change, so `apply`
+  continues meanwhile.
 - A received snapshot is written to new records, which replace the old ones only when complete.
-- After a bad record was found, `damage` is set. No reader is opened until the node has rebuilt the
-  records, and no checkpoint is stored.
+- After a bad record was found, `damage` is set. Until the node has rebuilt the records, `reader`
+  raises StorageCorrupted, and `close` does not mark the file as usable for the next start.
 """
 
 from __future__ import annotations

@@ -1,10 +1,14 @@
-"""The format of a snapshot of the records.
+"""Writes all records as a snapshot, and reads and checks a snapshot.
 
 A line with the name and the version of the format is followed by blocks. Each block has its size in
 four bytes, and a MessagePack list of keys and values in key order. The size 0 ends the snapshot.
 Only one block is in memory at a time, so the records can be larger than the memory.
 
 Equal records give equal bytes, so the members also hash these bytes to compare their states.
+
+`read_records` raises an error for a snapshot that is truncated, has unsorted keys, or comes from a
+newer release or another state machine. The format has no checksum, because the snapshot file of
+layer 1 has one. `replica.py` stores the records that were read.
 """
 
 from __future__ import annotations
