@@ -12,4 +12,7 @@ budget.py      limits the work for decoding the arguments of a call
 shape.py       the fields of a class, and the description of them that the store keeps
 comparison.py  decides whether a new release can read the stored records
 display.py     shows keys and records without the user's class
+
+A hint is a type annotation. Plain data is what MessagePack can store. A shape describes the fields
+and the types of a `State` class.
 """

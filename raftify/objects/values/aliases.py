@@ -2,7 +2,12 @@
 
 Records and calls contain the names of fields, parameters, enum members and the classes of a union.
 A rename in the code would look like a removal and an addition, and lose the data. With `StoredAs`,
-the data keeps the old name, so no record is rewritten.
+the data keeps the old name, so no record is rewritten. For example, after `sum` was renamed,
+`total: Annotated[int, StoredAs("sum")]` reads and writes the data under "sum".
+
+The functions of this module return the stored name of a field, a class or an enum member. It is the
+Python name unless a `StoredAs` gives another one. An invalid `StoredAs`, and a stored name that
+occurs twice, raise ConfigError. The modules that encode values apply these names.
 """
 
 from __future__ import annotations

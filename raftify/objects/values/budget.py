@@ -5,13 +5,17 @@ become an object with many default fields. A few bytes can be a `Decimal` with a
 Python hashes numbers without a secret, so a caller can choose keys for which building a set or a
 dict takes quadratic time. Such C code holds the GIL, so no time limit stops it.
 
-So the arguments of one call get an `ArgumentBudget`. `check_bytes` scans the MessagePack data
-before any object is built. The forms then find the budget in `BUDGET`, and spend from it for each
-default that they fill in, and before they build a set or a dict.
+So `methods.py` gives the arguments of one call an `ArgumentBudget`. It allows 250,000 items and
+fields, and limits the size of numbers and the keys of sets and dicts. `check_bytes` scans the
+MessagePack data before any object is built. The decoders (`forms.py`, `classes.py`) then find the
+budget in `BUDGET`. They spend from it for each default that they fill in, and before they build a
+set or a dict. They also check the exponent of each `Decimal`.
 
-Keys cost the square of their number, like the time in the worst case. For example, one call can
-have one set of 10,000 integers, or 100 sets of 1,000. A set of only `str` or `bytes` has no such
-cost, because their hashes have a secret.
+Arguments of up to 2 KiB are not scanned. They get a budget only if their types allow a `Decimal`.
+
+A set or a dict costs the square of the number of its keys, like the time in the worst case. Keys
+with equal hashes cost more. For example, one call can have one set of 10,000 integers, or 100 sets
+of 1,000. A set of only `str` or `bytes` has no such cost, because their hashes have a secret.
 
 Invariants:
 

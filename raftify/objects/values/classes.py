@@ -1,11 +1,16 @@
 """Forms of values with named fields: dataclasses, pydantic models, named tuples and typed dicts.
 
-The plain data is a map from stored names to values. An instance is built without its constructor.
-`__post_init__` and validators have run when it was created, and a second run can change it: a
-validator that converts euros to cents would turn the stored 200 into 20,000.
+A form checks the values of one type, and converts them to plain data for MessagePack and back
+(`forms.py`). Here the plain data is a map from the stored names of the fields to their values. The
+arguments of a call use such a form, too. `hints.py` finds the fields of a class.
+
+A decoded instance is built without its constructor. `__post_init__` and validators have run when it
+was created, and a second run can change it: a validator that converts euros to cents would turn the
+stored 200 into 20,000.
 
 The writer and the reader can be different releases, so a map can lack a field or have an unknown
-one. The `Purpose` of the form decides what happens then. For example, release 2 adds
+one. The `Purpose` of the form decides what happens then: a missing field gets its default, and a
+record or a result ignores an unknown field. An argument is stricter. For example, release 2 adds
 `note: str = ""` to `Order`. It reads an old record with the default "". A caller with release 2
 sends an order to a leader with release 1. If `note` has its default, the caller lists it under
 `IGNORABLE`, and the leader ignores it. Otherwise the leader refuses the call, because it would lose
@@ -14,11 +19,13 @@ the note.
 Invariants:
 
 - Reading a record runs no constructor, validator or default factory of its class. So a missing
-  field of a record needs a constant default.
+  field of a record needs a constant default: one that is equal in each process.
 - The validators of an argument run again on the member, because the caller can have another
-  release. They get a copy: they can refuse the argument, but cannot change it.
+  release. They get a copy: they can refuse the argument, but cannot change it. They do not run for
+  the stored arguments of a job, or for a plain dataclass with an `InitVar`.
 - An attribute that is not a field would be lost, so writing it raises Mismatch. The value of a
-  `cached_property` is the exception.
+  `cached_property` is the exception. For the same reason, `check_constant` refuses a mutable class
+  attribute of a record's dataclass with ConfigError.
 - The order of the fields in the class has no effect on the bytes.
 """
 

@@ -1,14 +1,17 @@
 """Codec: encodes the values of one type hint as MessagePack, and decodes them exactly.
 
-Encoding has two stages. The `Form` of the hint checks the types, and converts the value to plain
-data. msgspec then turns the plain data into bytes. Decoding runs both stages backwards.
+A `Codec` serves a field, the values of a table, or the result of a method. Keys have another
+encoding (`keys.py`). Encoding has two stages. The `Form` of the type checks the value, and converts
+it to plain data such as lists and dicts (`forms.py`). msgspec then turns the plain data into bytes.
+Decoding runs both stages backwards. A value of a wrong type raises TypeError, and bytes that do not
+match raise MalformedMessage.
 
-A transaction finds its changes by encoding each used value again, and comparing the bytes with the
-stored record. This needs equal bytes for an unchanged value, and a new release can break that. For
-example, release 2 adds the field `frozen = False` to `Account`. An old record lacks the field, but
-the new bytes have it. So after a class has read the fields of another release, `changed` also
-decodes and encodes the old record, and compares with those bytes. A command that only reads an old
-record then does not write it.
+A command can change a value in place. So its transaction calls `changed`, which encodes the value
+again, and compares the bytes with the stored record. This needs equal bytes for an unchanged value,
+and a new release can break that. For example, release 2 adds the field `frozen = False` to
+`Account`. An old record lacks the field, but the new bytes have it. So after a class has read the
+fields of another release, `changed` also decodes and encodes the old record, and compares with
+those bytes. A command that only reads an old record then does not write it.
 """
 
 from __future__ import annotations
@@ -82,14 +85,14 @@ class Codec:
             raise MalformedMessage(f"cannot decode {error.at(self.place)}") from None
 
     def changed(self, value: object, old: bytes | None) -> bytes | None:
-        """Return `encode(value)`, or None if `value` equals the record `old`."""
+        """Return `encode(value)`, or None if the record `old` already has this value."""
         try:
             data = write_bytes(self.form, value)
         except Mismatch as error:
             raise TypeError(error.at(self.place)) from None
         if data == old:
             return None
-        # Equal values have equal bytes, unless the class had other fields when it was stored.
+        # An unchanged value has the same bytes, unless its class had other fields at the write.
         for form in self._classes:
             if form.has_read_other_fields:
                 return None if self._equals(data, old) else data

@@ -1,9 +1,15 @@
-"""Compares the stored layout of a field with that of a new release.
+"""Decides whether a new release can read the stored records of one field.
 
-A switch of the shape rewrites no record of a table. So the new layout must read each record that
-any earlier release has written. The comparison walks through both layouts together. A type may
-become wider, such as `int` to `float` or to `int | None`, and an enum may gain members. A class may
-gain a field with a constant default. Each other difference is an obstacle.
+A *layout* describes a type as data (`TypeLayout`), and the store keeps the layouts of each field.
+When the cluster switches to a new release of the class, it rewrites no record of a table. So the
+new layout must read each record that any earlier release has written. `shape.py` compares the
+classes, and calls this module for each field that both have.
+
+`LayoutComparison` walks through both layouts together, and collects the `Obstacles` to the switch.
+A type may become wider, such as `int` to `float`, to `int | None` or to `Any`. An enum, a `Literal`
+and a union may gain members. A class may gain a field with a constant default. A narrower or
+different type is an obstacle, and so is a removed field. `reads_keys` and `accepts_keys` make the
+check for the keys of a table, which cannot become wider, except that an enum may gain members.
 
 The last layout alone does not show what old records contain. For example, release 2 adds
 `frozen = False` to `Account`, and release 3 changes this default to True. The records of release 1
@@ -13,10 +19,11 @@ new layouts.
 
 Invariants:
 
-- An added field keeps its default in all later releases.
+- An added field keeps its default in all later releases. The default of a field that all records
+  contain may change.
 - The name of a removed field is never used again, because old records still have its values.
-- A removed field is a loss, which `removes` or an operator can accept. A change that makes a record
-  unreadable is forbidden, and cannot be accepted.
+- A removed field is a loss, which an operator or the option `removes` of the class can accept. A
+  change that makes a record unreadable is forbidden, and cannot be accepted.
 """
 
 from __future__ import annotations

@@ -1,8 +1,15 @@
 """Shows keys and records without the user's class, as values that `json.dumps` accepts.
 
-The command line has only the stored shape and the bytes. The plain data of a value describes
-itself, so `show_value` needs no layout. A key needs its `KeyLayout`. The bytes come from another
-process, so invalid data raises MalformedMessage, and the text of a type has a limit.
+The command line has only the bytes and the stored shape, which describes the fields and types.
+
+- `show_value` needs only the bytes of a record, because they describe themselves. It shows bytes in
+  hex, and hides the content of a `SecretStr` or `SecretBytes`.
+- `show_key` also needs the `KeyLayout`, because the bytes of a key do not say their type.
+- `parse_key` does the reverse: it encodes a key that a user has typed, or raises ConfigError.
+- `show_type` returns the type of a field as a text, such as `Table[str, {balance: int}]`.
+
+The bytes come from another process, so invalid data raises MalformedMessage. The text of a very
+large or recursive type is shortened with "...".
 """
 
 from __future__ import annotations

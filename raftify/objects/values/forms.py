@@ -1,23 +1,35 @@
-"""A `Form` converts the values of one hint to plain data for MessagePack, and back.
+"""A `Form` checks the values of one type, and converts them to plain data and back.
 
 A stored value must return exactly as it was, also in a later release. The decoders of libraries
-convert types: a tuple returns as a list, and a time loses its zone. So each hint is compiled to a
-tree of forms (`hints.py`), which check each type exactly and convert none. Plain data consists of
-None, booleans, numbers, strings, bytes, lists, dicts and MessagePack extensions.
+convert types: a tuple returns as a list, and a time loses its zone. So `hints.py` compiles each
+*hint* (a type annotation) to a tree of forms. Their *plain data* is what MessagePack can store:
+None, booleans, numbers, strings, bytes, lists, dicts and extensions. This module has the forms of
+scalars, literals, enums, containers, unions and `Any`. `classes.py` has those of classes with
+fields.
 
-A union must find its member from the plain data alone. It uses the wire of the data: its class, or
-the code of its extension. For example, `int | str` stores 5 and "a" as they are. In `Cat | Dog`,
+A form refuses a value of another class, also a subclass such as `bool` for `int`. But `float`
+accepts an `int`, which returns as an `int`. For an argument of a call, `LimitedForm` also checks
+limits such as `Field(ge=0)`, and sets, dicts and decimal numbers are checked against the budget
+(`budget.py`). The limits of a record are not checked.
+
+A union must find its member from the plain data alone. It uses the *wire* of the data: its class,
+or the code of its extension. For example, `int | str` stores 5 and "a" as they are. In `Cat | Dog`,
 both members have the wire `dict`, so a value is stored with a tag, as [tag "Cat", {...}]. Members
-without such a conflict get no tag, so the records of `int` stay valid for `int | None`.
+without such a conflict get no tag, so the records of `int` stay valid for `int | None`. By default
+a `list` or a `dict` gets no tag even in a conflict: in `list[int] | set[int]`, only the set has
+one.
 
-Each form can also describe itself as a `TypeLayout`. These layouts are stored in the shape, so that
-a later release can check whether it reads the old records (`comparison.py`).
+Each form can also describe itself as a `TypeLayout`. The store keeps these layouts in the *shape*,
+its description of the `State` class, so that a later release can check whether it reads the old
+records (`comparison.py`).
 
 Invariants:
 
 - `read(write(value))` returns an equal value with the same types, or `write` raises Mismatch.
-- The plain data of a value is the same in each process. For that, the items of a set are sorted.
-- The hint selects each class. The data can only choose among the members of a union or an enum.
+- The plain data of a value is the same in each process. For that, the items of a set are sorted. A
+  dict keeps its order.
+- The hint selects each class. The data can only choose among the members of a union or an enum, or
+  among the scalars and built-in containers that `Any` allows.
 - A value has at most `MAX_DEPTH` levels.
 """
 
@@ -127,7 +139,7 @@ class Form:
     types: tuple[type, ...] = ()
     #: The results of `wire_of` for the plain data. A union selects the member for reading by them.
     wires: tuple[object, ...] = ()
-    #: The stored name in a union in which another member has the same wire.
+    #: The tag in a union in which another member has the same wire. "" means no tag.
     tag = ""
     #: Values of this class are their own plain data, so an enclosing form can skip the call.
     native: type | None = None
@@ -199,7 +211,10 @@ def wire_of(plain: Any) -> object:
 
 
 def deeper(depth: int) -> int:
-    """Return the depth inside a container, which is never 0. Raise Mismatch above the limit."""
+    """Return `depth + 1`, the depth inside a container. Raise Mismatch above `MAX_DEPTH`.
+
+    The result is always true, so a caller can put this check into a condition.
+    """
     if depth >= MAX_DEPTH:
         raise Mismatch(f"the value has more than {MAX_DEPTH} levels, or contains itself")
     return depth + 1

@@ -1,14 +1,19 @@
 """Builds the form of a type hint: the tree of `Form` objects that encodes its values.
 
-A hint is compiled once, so an unsupported type raises ConfigError with its place when the class is
-defined, and not when a value is stored. Each hint is treated as a union:
+A hint is a type annotation. A form checks values, and converts them to plain data for MessagePack
+(`forms.py`, `classes.py`). This module decides which types are supported: scalars, enums, literals,
+built-in containers, dataclasses, pydantic models, named tuples, typed dicts, paths, IP addresses,
+and pydantic's URLs and secrets.
+
+A hint is compiled once, normally when the class is defined. So an unsupported type raises
+ConfigError with the name of its field before any value is stored. Each hint is treated as a union:
 
 1. `_options` removes `Annotated`, aliases, `NewType` and type variables, and yields the members. An
    abstract container becomes its concrete classes: `Sequence[int]` is a list or a tuple.
 2. `_single` builds the form of each member. For a class, it collects the fields with their hints
    and defaults, and compiles these hints in the same way.
-3. `_with_tags` gives a tag to the members whose plain data is alike. A single member needs no
-   `UnionForm`.
+3. `_with_tags` gives a tag, which is a stored name, to the members whose plain data is alike. By
+   default a `list` or a `dict` gets none. A single member needs no `UnionForm`.
 
 For example, `list[Cat | Dog] | None` becomes a union of None and a list, without tags. The items of
 the list are a second union with the tags "Cat" and "Dog", because both classes are maps.
@@ -17,9 +22,10 @@ Invariants:
 
 - Each class gets one form in a builder, so a class can refer to itself. A recursive alias gets a
   `LaterForm`.
-- A default counts as constant only if it is a value, or if the code of its factory shows that.
-- Limits such as `Field(ge=0)` become a `LimitedForm` only for arguments. A check on an argument
-  that would never run is an error.
+- A record that lacks a field needs a *constant* default, which is equal in each process. A default
+  can count as constant only if it is a value, or if the code of its factory shows that.
+- Limits such as `Field(ge=0)` become a `LimitedForm` only for arguments. A check that only pydantic
+  can run, such as `pattern`, is an error on an argument outside of a pydantic class.
 - pydantic is recognized by its attributes, and never imported, because it is optional.
 """
 

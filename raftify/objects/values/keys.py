@@ -12,6 +12,13 @@ MessagePack does not keep that order, so keys have a separate encoding:
   as its name.
 - A tuple is its encoded items, joined. So ("a", 5) is 61 00 00 81 05.
 
+A `Literal` or a named tuple of these types is also supported. Another type of keys, such as `float`
+or `bool`, raises ConfigError when the codec is built. A key of a wrong type raises TypeError.
+`pack_prefix` encodes the beginning of a key, for a range of keys.
+
+`KeyLayout` describes a type of keys as data, and `FieldLayout` a whole field. The store keeps these
+descriptions, so that a tool can decode keys without the user's class.
+
 Invariants:
 
 - Equal keys have equal bytes. A `datetime` with a zone therefore returns in UTC.
@@ -19,7 +26,8 @@ Invariants:
   tuples with the same first items are one range.
 - Only `check_literals` compares a key with the values of a `Literal`. The other methods accept any
   value of that type: an earlier release can have stored it, and a bound or a prefix is not a key.
-- The bytes do not say which type they have. Decoding needs the hint, or the stored `KeyLayout`.
+- The bytes do not say which type they have. Decoding needs the type annotation, or the stored
+  `KeyLayout`.
 """
 
 from __future__ import annotations

@@ -1,21 +1,27 @@
 """Method: encodes the calls, results and exceptions of one command, query or effect.
 
 The caller and the member are different processes, and can have different releases. Each side builds
-a `Method` from the hints of its function. A call is a MessagePack array of the name and a map
-of the arguments. For example, `deposit("a", 5)` is ["deposit", {"account": "a", "amount": 5}]. The
-arguments have names, so a release can add a parameter with a default.
+a `Method` from the type hints of its function. This module only encodes and decodes: it neither
+sends a call nor runs the function. A call is a MessagePack array of the name and a map of the
+arguments. For example, `deposit("a", 5)` is ["deposit", {"account": "a", "amount": 5}]. The
+arguments have names, so a release can add a parameter with a default. `essential_call` removes the
+arguments that have their default, so that an idempotency key recognizes a call after such a change.
 
-A result is the encoded return value, or the byte `_FAILURE` and a `_Failure`. An exception in
-`raises` travels as the names of its classes, its `args` and its attributes. The caller looks for
-these names among its own declared classes and their subclasses, and creates the exception without
-its constructor. Each other exception becomes CommandFailed or QueryFailed.
+A result is the encoded return value, or the byte `_FAILURE` and a `_Failure`. An exception that the
+method declares in its option `raises` travels as the names of its classes, its `args` and its
+attributes. The caller looks for these names among its own declared classes and their subclasses,
+and creates the exception without its constructor. Each other exception of the method becomes
+CommandFailed or QueryFailed. With `encode_failure`, the member itself can answer with an error of
+raftify.
 
 Invariants:
 
-- An invalid argument raises ConfigError in the caller, before anything is sent. The member checks
-  it again, and raises UnsupportedCommand before the method runs.
-- The member decodes a caller's arguments within a budget (`budget.py`), unless they are small. The
-  stored arguments of a job have no budget, and are not validated again.
+- An argument with a wrong type, or outside of a limit such as `Field(ge=0)`, raises ConfigError in
+  the caller, before anything is sent. The member checks it again, and also runs the validators of
+  its class. It raises UnsupportedCommand before the method runs.
+- The member decodes a caller's arguments within a budget for work and memory (`budget.py`), unless
+  they are too small to need one. The stored arguments of a job have no budget, and are not
+  validated again.
 - A response can select only a declared exception class, a subclass that the caller has loaded, or
   an error of raftify.
 - If the caller cannot decode the result of a command, it gets OutcomeUnknown and not CommandFailed,

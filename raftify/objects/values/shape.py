@@ -1,25 +1,29 @@
 """The fields of a `State` class, and its `Shape`: all that decides what its records mean.
 
-Commands can change in each release, but the records stay. So the store contains a description of
-the class that has written them: the stored names, the types of keys and values, the defaults in the
-records' classes, and the version. A member compares this stored shape with its own, and
-`leader/shapes.py` acts on the result.
+`fields_of` reads the annotations of a class, and returns each `Field` with its codecs. It raises
+ConfigError for an invalid field, such as a plain field (one that is not a table) without a default.
+
+Commands can change in each release, but the records stay. So the store contains the *shape*, a
+description of the class that has written them: the stored names, the types of keys and values, the
+defaults in the records' classes, and the version. A member compares this stored shape with its own,
+and `leader/shapes.py` acts on the result: it can *switch* the store to the new shape.
+`comparison.py` compares the types of one field.
 
 For example, release 2 adds a table, drops the field `notes`, and changes `count` from `int` to
-`str`. The new table is no obstacle. `notes` is a loss, which `removes` or an operator can accept.
-The new type is forbidden, because the stored number would be unreadable. `obstacles` returns the
-last two. If a switch is allowed, `after` returns the shape to store: the new one, with the history
-of the added and removed fields.
+`str`. The new table is no obstacle. `notes` is a loss, which an operator or the option `removes` of
+the class can accept. A lower version would also count as a loss. The new type is forbidden, because
+the stored number would be unreadable. `obstacles` returns the last two. If a switch is allowed,
+`after` returns the shape to store: the new one, with the history of the added and removed fields.
 
 Invariants:
 
-- The `name` of a shape is a hash of its fields, types and version. Commands, Python names, the
-  order of the fields and the values of defaults have no effect on it.
+- The `name` of a shape is a hash of its fields, types and version. Commands, a rename with
+  `StoredAs`, the order of the fields and the values of defaults have no effect on it.
 - The `fingerprint` also covers the defaults in the records' classes. Members report it to the
-  leader.
+  leader. The default of a plain field is not a part of the shape.
 - A removed name stays in the stored shape, and cannot be used again.
-- A plain `dict` can become a table with the same keys. No other change between a plain field and a
-  table is allowed.
+- A plain `dict` can become a table with the same type of keys; `Field.records_of_dict` splits its
+  record. No other change between a plain field and a table is allowed.
 """
 
 from __future__ import annotations
