@@ -1,12 +1,17 @@
 """`Change`: one transaction with the types of the user's class, and the filter of a watch.
 
+A watch yields one `Change` for each transaction that has changed a selected record. It has the
+revision, the name of the command, the new values, and the deleted keys and ranges. It has no old
+values. `history.py` keeps and selects the transactions.
+
 A member sends the changed records as bytes, and selects them by a range of stored keys, so it needs
 no class for a watch. The watching program translates in both directions: `watched_keys` turns the
 arguments of `watch` into that range, and `Change` decodes the records on demand.
 
 A program names a field with a function, such as `lambda bank: bank.accounts`, so that a type
 checker knows the types of the keys and values. The function never gets a real state. It gets a
-`_Fields` object, whose attributes only identify the fields.
+`_Fields` object, whose attributes only identify the fields. A function that returns anything else
+raises ConfigError.
 """
 
 from __future__ import annotations

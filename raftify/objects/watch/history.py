@@ -1,23 +1,28 @@
 """ChangeHistory: the recent transactions of one member, from which its watches read.
 
 A queue for each watch would let a slow watch fill the memory or delay `apply`. So each member keeps
-one list of its recently applied transactions, in memory and limited in bytes. A watch is only a
-position in this list: a revision. It reads at its own speed, and selects the changes in its range
-of keys. Revisions are equal on all members, so a watch can continue on another member.
+one list of its recently applied transactions, in memory. Above 16 MiB, it drops the oldest ones,
+even if a watch has not read them. A watch is only a position in this list: a revision, which is the
+number of a transaction. It reads at its own speed, and selects the changes in its range of keys.
+Revisions are equal on all members, so a watch can continue on another member (`remote.py`). For
+that, a watch gets its new position from time to time, even if no change has matched.
 
 For example, the history has the changes after revision 100, up to 180. A watch after 150 gets 151
 to 180, and then waits. A watch after 90 gets ChangesLost. A watch after 200 comes from a member
 that is ahead, so it waits until this member has caught up with the leader. If revision 200 does not
-exist then, a recovery has lost it, and the watch gets ChangesLost.
+exist then, for example because a recovery has lost it, the watch gets ChangesLost.
 
-The watches decode on the event loop. They do this in small steps, one watch at a time, so that they
-do not delay the heartbeats.
+`follow` serves a watch in this process, and `stream` that of a client. `position` returns where a
+new watch begins. The watches unpack the entries on the event loop. They do this in small steps, one
+watch at a time, so that they do not delay the heartbeats. The values stay bytes, which `change.py`
+decodes with the user's class.
 
 Invariants:
 
-- The history has each transaction that has changed records after `_start`, up to `_head`. It begins
-  again after a restart, a recovery, or a snapshot that skips revisions.
-- A watch gets each selected change once and in order, or ChangesLost. It never skips one.
+- The history has no gap between its oldest and its newest transaction. It begins again after a
+  restart, a recovery, or a snapshot that skips revisions.
+- A watch gets each selected change once and in order, or ChangesLost. It never skips one. It ends
+  when the member stops.
 - A watch sees only applied changes, and no record of the framework.
 - `apply` never waits for a watch to read.
 """
