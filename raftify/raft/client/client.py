@@ -1,4 +1,20 @@
-"""`RaftServiceClient`: access to a cluster for programs that are not members."""
+"""`RaftServiceClient`: access to a cluster for programs that are not members.
+
+`create_client` checks its arguments, and returns a client that connects at its first call. The
+calls differ in the node that they use:
+
+- Proposals, linearizable reads and changes of the membership go to the leader. They are repeated
+  until their deadline after a temporary failure that had no effect. After an unknown outcome, a
+  read is repeated, but a write raises OutcomeUnknown. `session` repeats writes safely.
+- `inspect`, `metrics`, `read_state`, `make_snapshot`, `initialize`, `send_message` and a stale
+  `query` go to the first address that the client was given. They are not repeated.
+- `get_cluster_view`, `get_peers` and `stream` prefer the leader, but can use any member. After an
+  error of a stream, the caller must open a new one, which then avoids that member.
+
+`endpoints.py` keeps the connections and finds the leader. `leader_call.py` decides about the
+repetitions, and `membership.py` has most calls that change the membership. With
+`Config.spread_reads`, `spread_reads.py` sends linearizable queries to other members, too.
+"""
 
 from __future__ import annotations
 

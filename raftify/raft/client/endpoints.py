@@ -2,12 +2,14 @@
 
 A client starts with a few addresses, the *seeds*. It must find the leader, and find the next leader
 after a failure. A machine that is down sends no error, and a slow leader looks the same at first.
-So the tracker uses no fixed time limit to give up a leader. It asks the other members instead.
+So a short silence starts a search, but the tracker ends the pending calls only when another leader
+exists.
 
 - **Search.** The tracker sends a *question* (`get_peers`) to each known address, and to each new
   address in the answers. It uses the node that says that it leads. All calls share one search.
-- **Silent leader.** If no call ends for a moment, the tracker asks the leader. Without an answer,
-  the leader is *silent*, and a search starts. The pending calls keep waiting for the silent leader.
+- **Silent leader.** If calls are pending and none ends for a moment, the tracker asks the leader.
+  Without an answer, the leader is *silent*, and a search starts. The pending calls keep waiting for
+  the silent leader. New calls first wait for the search.
 - **Relay.** If followers reach the leader and the client does not, for example behind a load
   balancer, the client uses a follower as a *relay*, which forwards the calls. From time to time,
   the client tries to reach the leader directly again.
@@ -18,14 +20,16 @@ the election, and new calls go to it. When node 2 has proved its quorum with a r
 tracker closes the connection to node 1. The write then fails with an unknown outcome, long before
 its timeout. If node 1 had only been slow, and had kept its role, the write would have succeeded.
 
-The tracker also keeps the last answer of each address, for error messages. It does not send or
-repeat the requests of the user; `LeaderCall` does that.
+The tracker opens connections on demand, and later closes those to former members. It keeps the last
+answer of each address, for error messages, and briefly avoids a leader that is stopping. It does
+not send or repeat the requests of the user; `LeaderCall` does that.
 
 Invariants:
 
-- The client belongs to the cluster of the first member that answers. It sends the name and the
-  unique id of this cluster with each later call, and nodes of other clusters reject the call. It
-  changes only to a cluster that was recovered from its own, if a search finds no leader in its own.
+- The client belongs to the cluster of the first member that answers with the wanted `cluster_id`,
+  if one was given. It sends the name and the unique id of this cluster with each later call, and
+  nodes of other clusters reject the call. It changes only to a cluster that was recovered from its
+  own, if a search finds no leader in its own.
 - The connection to a silent leader is not closed because of its silence alone. Another leader must
   have a quorum.
 - The searches have at most two pending questions for each address, so they do not flood a node.

@@ -3,14 +3,22 @@
 The leader can change during a call. `EndpointTracker` finds the leader, and this module decides
 what follows a failed attempt:
 
-- The attempt certainly had no effect, for example with NotLeader, PeerUnreachable or Overloaded.
-  The request is repeated after a growing random delay.
+- The attempt certainly had no effect, and the cause can be temporary, as with NotLeader,
+  PeerUnreachable or Overloaded. The request is repeated after a growing random delay.
 - The outcome is unknown. A write fails with OutcomeUnknown, because it could take effect twice.
   Only a request that is marked as repeatable, such as a read, is sent again.
-- Any other error is the answer of the leader, and the caller gets it.
+- The caller gets any other error at once, for example RejectEntry or ProposalTooLarge.
 
 For example, node 1 answers NotLeader and names node 2. The call tries node 2 at once. If node 2
 names node 1, the call pauses, and then lets the tracker search for the leader.
+
+The tracker can report that the leader is silent: it does not answer, but may only be slow. A call
+then waits a quarter of its timeout for another leader, before it tries the silent one. It keeps
+waiting if a member says that it has no leader.
+
+At the deadline, the error depends on the last attempt. It is Overloaded or LeaderTransferring if
+the leader has answered so, DeadlineExceeded after an unknown outcome, and otherwise NoLeader. If
+all addresses reject the client, the call fails before its deadline.
 
 Invariants:
 

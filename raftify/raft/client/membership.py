@@ -1,7 +1,18 @@
 """`MembershipChanges`: the calls that change the membership, shared by `Raft` and the client.
 
-The module checks the arguments, builds a `ConfChangeV2`, and sends it to the leader. The leader
-decides whether the change is safe. `Raft` and the client differ only in how they reach the leader.
+This is the caller's side. `change_config` checks its arguments, builds a `ConfChangeV2`, and sends
+it to the leader. The leader decides whether the change is safe, and executes it. `Raft` and the
+client implement `_ask_leader`, which reaches the leader and repeats a request.
+
+`change_membership` takes the wanted voters instead of a change. For example, the voters are 1, 2
+and 3, and the caller wants 2, 3 and 4. The call reads the membership, and sends "add 4, remove 1".
+It repeats this until the result has the wanted voters. If nothing seems to differ, a quorum must
+first confirm the leader, because a deposed leader can have an old membership. With `if_index`, the
+call sends only one change, and fails if the membership has changed since that index.
+
+`add_peers` and `add_learner` also send one change. By default, `add_learner` then waits until the
+learner has caught up, like `wait_for_member`. Further calls leave a joint configuration, block or
+unblock machines, and raise the feature level of the cluster after an upgrade.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Converts the proposals and messages of callers to checked values."""
+"""Checks the data that a program passes to `Raft` or to the client, before anything is sent.
+
+`payload` returns the bytes of a proposal, a query or a request. It accepts bytes, a `bytearray`, a
+`memoryview`, or an `AbstractLogEntry`, which it encodes. `message` checks that a Raft `Message` can
+be serialized. A wrong type raises ConfigError. The size of a payload is not checked here.
+"""
 
 from __future__ import annotations
 

@@ -1,15 +1,21 @@
-"""`Session`: proposals that are repeated after failures, and applied once (thesis section 6.3).
+"""`Session`: proposals that are repeated after failures, but are applied at most once.
 
 If a response is lost, the caller cannot know whether its entry was applied. A plain repetition
 could apply it twice. So a session gives each request a number, and repeats the request with the
 same number. The cluster stores the result for each number, and answers a repetition with that
-result. This module is the caller's side; `raftify.raft.sessions` is the side of the cluster.
+result (thesis section 6.3). This module is the caller's side; `raftify.raft.sessions` is the side
+of the cluster.
 
 Each request also has the lowest number whose call has not ended. The cluster deletes the results
 below it. For example, the calls 5, 6 and 7 are pending, and 6 ends first. Request 8 still names 5.
 When 5 has ended, too, request 9 names 7, and the cluster deletes the results of 5 and 6.
 
-The first call registers the session, and the cluster chooses its id.
+The first call registers the session, and the cluster chooses its id. If the cluster has forgotten
+an idle session, the next call registers a new one. A session can also send its requests to a
+`Service` instead of the log; that service then stores the results.
+
+A session repeats a request only after an unknown outcome. Another error of the first attempt, such
+as NoLeader, goes to the caller. The function that sends an attempt finds the leader.
 
 Invariants:
 
@@ -17,7 +23,9 @@ Invariants:
   first attempt was refused with SessionExpired, and so had no effect.
 - After an attempt with an unknown outcome, a rejection of a later attempt does not end the call,
   because the earlier attempt may have had an effect. RejectEntry does: it is the request's result.
-- The repetitions end when the cluster reports that the session or the result no longer exists.
+- The repetitions end without a result at the deadline, after `max_attempts`, after a
+  TransportError, or if the cluster reports that the session or the result no longer exists. The
+  error is then an OutcomeUnknown.
 """
 
 from __future__ import annotations

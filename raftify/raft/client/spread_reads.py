@@ -1,17 +1,21 @@
 """SpreadReads: sends the reads of a client to a random member; see `Config.spread_reads`.
 
-Normally the leader answers all reads. With this setting, each client chooses a random member for
-a period of ten seconds, so that many clients spread their reads over all members. A client uses
-only one member at a time, because its concurrent reads then share batches.
+Normally the leader answers all linearizable queries. With this setting, each client chooses a
+random member for a period of ten seconds, so that many clients spread their reads over all members.
+A client uses only one member at a time, because its concurrent reads then share batches. The reads
+stay linearizable. The chosen member can be the leader, which also answers until the client has
+found a leader and chosen a member.
 
-For example, the client has chosen node 3, which lags. A read gets no response within 50 ms, and is
-sent to the leader. The leader also answers all further reads until the period ends. So a member
-that lags or fails delays only the reads that are in flight.
+For example, the client has chosen node 3, which lags. A read gets no response in time, and is sent
+to the leader. The limit is three times the duration of the leader's last read, but between 50 ms
+and 1 s. The leader also answers all further reads until the period ends. So a member that lags or
+fails delays only the reads that are in flight. After QueryFailed, the leader gets only this one
+read, because the member works, and its release may only lack the query.
 
 Invariants:
 
 - The member gets at most half of a read's timeout, so the leader has time to answer.
-- The caller never gets an error of the chosen member. The leader's response or error is final.
+- The caller never gets an error of a chosen follower. The leader's response or error is final.
 """
 
 from __future__ import annotations
