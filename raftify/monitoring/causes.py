@@ -2,8 +2,9 @@
 
 One fault has many symptoms, and an operator who reads all of them looks in the wrong place.
 `cluster_status.py` finds the symptoms. The members know the causes, because they compare their
-disks, event loops, state machines and links (`NodeReport.degraded`). `with_causes` adds these
-degradations to the problems, and removes the symptoms that they explain.
+disks, event loops, state machines and networks. A *degradation* says that one of these is much
+slower than on another member (`NodeReport.degraded`). `with_causes` adds the degradations to the
+problems, and removes the symptoms that they explain. The other problems remain.
 
 Example: node 3 has a slow disk. So it is behind the leader, and its state machine waits. The result
 has only the problem "node 3 has a slow disk". If the slow disk is that of leader 1 instead, "node 3
@@ -14,9 +15,11 @@ and the wrong clocks. If all members are slow, no member is degraded, so it adds
 
 Invariants:
 
-- A member has at most one cause: the first of its degradations in the order of `_KINDS`.
-- A warning explains no lagging or missing member, so a distant member that is behind is shown.
-- The result begins with a missing leader, and ends with the warnings.
+- The result has at most one of these degradations for each member: the first in the order event
+  loop, disk, state machine, network. A wrong clock is shown in addition.
+- A degradation that is only a warning, such as the slow network of a distant member, does not
+  explain why a member lags or does not answer. So these problems remain.
+- A missing leader is the first problem of the result, and the warnings are the last ones.
 """
 
 from __future__ import annotations

@@ -3,10 +3,14 @@
 An operator needs the status most when there is no leader, so no node can compute it. The caller
 asks each node for its `NodeReport` (`poller.py`), and `Observations` keeps the latest report or
 error of each address. `Observations.status` returns a row for each member, whether there is a
-leader, and the problems. `causes.py` then reduces the problems to one for each fault.
+leader, and the problems. Examples of problems are a member that does not answer, has no contact
+with the leader or is behind, an unfinished membership change, and an expiring certificate. The
+problems that a node reports about itself are included. `status` calls `causes.py`, which reduces
+the problems to one for each fault. `Observations` also keeps the last 50 elections and membership
+changes.
 
-The *seeds* are the addresses that the user has given. They select the cluster, and the newest
-membership in its reports names the further addresses.
+The *seeds* are the addresses that the user has given. The cluster with the most seeds is selected,
+and the newest membership in its reports names the further addresses.
 
 The caller's own network can be the fault. Example: the calls to node 3 fail from time 10 on. At
 time 11, the leader reports a message of node 3 that is 0.1 s old. So node 3 still runs (it *is
@@ -14,14 +18,16 @@ heard*), and the problem is "this machine cannot reach node 3". If the last mess
 9.9, the problem would be "node 3 does not answer". Such a decision can need a second poll, so
 `is_complete` tells the poller when the first status is reliable.
 
-A member is behind if it lacks an entry that the leader had committed about a second ago.
+A member is behind if it has not applied an entry that the leader had committed about a second ago,
+or if it receives a snapshot.
 
 Invariants:
 
 - A node of another cluster never counts as a member, even at the address of one.
-- `has_leader` is False only if the reports prove it. Without a proof it is None.
+- `has_leader` is True if the leader answers or is heard. It is False if so many voters have no
+  leader that the rest is no majority. Otherwise it is None: unknown.
 - The cluster is healthy if all problems are warnings.
-- A problem keeps its start from one status to the next.
+- A problem keeps its start time from one status to the next, so its age grows.
 - Texts from nodes are not trusted. The status has them only as printable lines of a limited length.
 """
 

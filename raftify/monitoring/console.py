@@ -1,5 +1,9 @@
 """The web console: one static page, and a WebSocket that sends the status of the cluster.
 
+`add_console` adds these routes to an aiohttp application, and `serve_console` serves them alone. A
+message has the members, the problems, the recent events, and counters for the plots. A *page* below
+is one browser tab with its WebSocket.
+
 The load on the cluster must not grow with the number of open pages. So one task runs one
 `ClusterPoller`, encodes the status ten times a second, and offers this message to all pages. A slow
 page skips messages, so no queue grows. Without an open page, the task polls once a minute. It then
@@ -7,14 +11,16 @@ still knows the members when the given addresses no longer answer.
 
 The console has no login, and any web site in the operator's browser can send requests to it.
 Example: the site evil.example lets its name resolve to 127.0.0.1 (DNS rebinding), and opens the
-WebSocket. `caller_check` refuses this, because the header `Host` has an unknown name. It also
-refuses an `Origin` that differs from `Host`. `serve_http` uses this check for all its routes.
+WebSocket. `caller_check` refuses this, because the header `Host` is not an IP address, `localhost`
+or an allowed name. It also refuses an `Origin` that differs from `Host`. `serve_http` uses this
+check for all its routes.
 
 Invariants:
 
 - The console changes nothing. A page that sends anything but the answers to pings is disconnected.
-- At most 32 pages are open.
-- The text of a problem of the kind `STATE_MACHINE` is not sent, because it can quote data.
+- While 32 pages are open, a further WebSocket is refused with status 503.
+- A problem of the kind `STATE_MACHINE` is sent with a general text, because its own text can quote
+  data.
 """
 
 from __future__ import annotations

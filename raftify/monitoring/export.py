@@ -1,4 +1,9 @@
-"""`export_metrics`: adds a node to a registry of prometheus_client."""
+"""`export_metrics`: adds a node to a registry of prometheus_client.
+
+This is the public entry point for a program that serves its metrics itself, so it opens no port;
+`http.py` does that. It imports the optional prometheus_client only when it is called.
+`prometheus.py` has the metrics, and removes the node from the registry when the `with` block ends.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""`serve_http`: the HTTP port of a node, for health checks, metrics and the console."""
+"""`serve_http`: the HTTP port of a node, for health checks, metrics and the console.
+
+This is the public entry point, an async context manager. The port is open until its `async with`
+block ends, and has no TLS and no authentication. The console is served only with `console=True`.
+
+The module checks the arguments, and imports the optional libraries on a thread, because a slow
+import would delay the heartbeats of the node. `routes.py` answers the requests.
+"""
 
 from __future__ import annotations
 

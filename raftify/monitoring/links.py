@@ -1,15 +1,23 @@
 """The state of each link between two members, as their reports show it. It does no I/O.
 
+Each member sends a *health probe* to each other member once in each election timeout. A link is
+*cut* if no probe has arrived in at least one direction for more than five election timeouts.
+
 A single report cannot show that a link is cut. If node 2 gets no probes from node 3, node 3 may be
 down. But if node 3 reports that it has been sending probes, the network has lost them. So
-`find_links` compares the reports of both ends. It does this once for each status, and all rules of
-the status read the result.
+`find_links` compares the reports of both ends. It does this once for each status, and
+`cluster_status.py` and `causes.py` derive the problems from the result. A link to a member without
+a report never counts as cut.
 
 Example: node 2 has had no probe from node 3 for eight election timeouts, and node 3 had one from
 node 2 a moment ago. Both nodes have run for longer. The link is cut in the direction from 3 to 2.
 
 A link that works, but is slow or loses messages, is found by the members themselves
-(`raft/node/shared/degradation.py`). Its `LinkState` has their `Problem`.
+(`raft/node/shared/degradation.py`). Its `LinkState` has the `Problem`. These problems come from
+only one report, which names the most links, so that one fault is not shown twice.
+
+A `LinkState` also says whether one end has lost its leader, and has had no Raft message from the
+other end since. Two such voters cannot vote for each other.
 """
 
 from __future__ import annotations

@@ -3,11 +3,13 @@
 A frozen node must not delay the news about the other nodes. So each address has one task, which
 calls its node every 0.2 s and records the report or the error in `Observations`. If a report names
 a further member, the poller starts a task for it. A task ends when its address is neither given by
-the user nor a member.
+the user nor a member. The tasks run inside an `async with` block of the poller. `Observations`
+(`cluster_status.py`) computes the status from the responses.
 
 Example: the user gives only the address of node 1. Its report names the nodes 2 and 3, so the
-poller asks them, too. The first call of `status` waits until `Observations.is_complete`, but at
-most three timeouts plus 2 s. Later calls return the latest state at once.
+poller asks them, too. The first call of `status` waits until the responses are sufficient for a
+reliable status, but at most three times the timeout of a call plus 2 s. Later calls return the
+latest state at once. A node that does not answer appears in the status, and causes no exception.
 """
 
 from __future__ import annotations

@@ -1,5 +1,9 @@
 """Converts the state of nodes to Prometheus metrics at each scrape.
 
+`METRICS` lists all metrics. `register` adds a node to a registry during a `with` block, for
+`export_metrics`. `own_registry` creates a separate registry, which also has the metrics of the
+process, for the route /metrics. This module opens no port.
+
 The node updates no object of prometheus_client, because these take a lock for each value. Instead,
 a scrape requests a `NodeReport` from the event loop of each node, and converts it on the thread of
 the scrape. A node measures its latencies only while it is registered or polled.
@@ -7,7 +11,8 @@ the scrape. A node measures its latencies only while it is registered or polled.
 A registry accepts each metric from only one collector. So all nodes of a registry share one
 `_Collector`, and their series differ by the label `address`. Example: a process exports two nodes,
 and the event loop of one is blocked. The scrape waits for 2 s. It returns all series of the healthy
-node, and for the blocked node only `running`, `has_leader`, `caught_up` and `is_leader`, all 0.
+node, and for the blocked node only `running`, `has_leader`, `caught_up` and `is_leader`, all 0. A
+node that is starting or has stopped gets the same four series.
 """
 
 from __future__ import annotations

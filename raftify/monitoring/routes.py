@@ -1,4 +1,19 @@
-"""The routes of `serve_http`. It needs the extra `http`."""
+"""The routes of `serve_http`. It needs the extra `http`.
+
+The routes are:
+
+- /healthz fails if the node has stopped or has failed to start. It passes while the node starts,
+  and without a leader.
+- /readyz lists the checks `alive`, `leader` and `caught_up`. Its status is that of `caught_up`, or
+  of the check in `?check=`. `leader` means contact with a leader, so a follower passes it, too.
+- /metrics has the metrics of the node and its process (`prometheus.py`). Without the extra
+  `prometheus`, its status is 501.
+- With `console`, / has the web console (`console.py`).
+
+A failed check has status 503, and the body gives the reason. The node computes the checks; see
+`Health`. On all routes, a request with an unknown name in `Host`, or with another `Origin`, gets
+status 403, so that other web sites cannot use the port through an operator's browser.
+"""
 
 from __future__ import annotations
 

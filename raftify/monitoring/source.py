@@ -1,4 +1,9 @@
-"""Finds the `NodeMonitor` of the public objects that run a node."""
+"""Finds the `NodeMonitor` of the public objects that run a node.
+
+`serve_http` and `export_metrics` accept a `Raft`, a `Node` or a `Cluster`, also in its blocking
+form. They use only its monitor, which gives the health and the report of the node to any thread. An
+object without a monitor raises ConfigError.
+"""
 
 from __future__ import annotations
 
