@@ -1,26 +1,34 @@
 """Authenticator: proves this node's identity to peers, and verifies theirs (decision 24).
 
-A forged Raft message could depose the leader or replace the log. So a node accepts messages only
-from senders that prove their membership. The secrets are the store ids, which only members know; a
-proof is an HMAC with a store id as its key. The local membership alone cannot decide, because it
-may be old: a node must also accept a leader that it does not know yet (thesis section 4.1).
+A forged Raft message could depose the leader or replace the log. So a sender proves its membership
+in its handshake. The secret is a *store id*, a random id that is created with each data directory
+and stored in the membership. A proof is an HMAC with a store id as its key. The local membership
+alone cannot decide, because it may be old: a node must also accept a leader that it does not know
+yet (thesis section 4.1).
 
 Example: node 1 knows the members 1, 2 and 3. Node 2 proves the store id that the membership has for
 node 2. Another proof means that its disk was replaced, and is rejected with StoreIdMismatch. Node 4
 was added while node 1 was stopped, so node 1 cannot check its store id. Node 4 proves the store id
-of node 1 instead. If the membership has no store id for a member yet, the first proof of that
-member is saved, and its later proofs must be equal.
+of node 1 instead. If the membership has no store id for a member yet, the first proof in the name
+of that member is trusted and saved, and later proofs must be equal.
 
-The class also creates the handshakes of this node, and gives the role to a caller (`identify`). It
-signs the rejections NodeRemoved and StoreIdMismatch, and checks those of peers, because they can
-stop a node.
+`PeerServiceImpl` checks the other parts of a handshake, such as the cluster and a removal of the
+sender. This class has these further duties:
+
+- It creates the handshakes of this node.
+- It refuses machines that are blocked and no longer members.
+- `identify` gives a role to the caller of an RPC. A handshake gives the role of a member. The
+  certificate of a member's machine, without a handshake, gives that of an administrator.
+- It signs the rejections NodeRemoved and StoreIdMismatch, and checks those of peers, because they
+  can stop a node. A node without a membership cannot check them, and believes them.
 
 Invariants:
 
-- With member certificates, each sender needs one. A known member needs that of its machine.
+- With `TlsConfig.node_name`, each sender also needs a member certificate. If the membership has a
+  name for the sender, the certificate must have that name.
 - With `check_quorum`, a node that has a leader accepts no unknown sender except that leader.
 - An unknown sender needs no proof only while the other members cannot know this node's store id.
-- An unknown sender can send Raft messages, but a call with a handshake needs a known member.
+- An accepted unknown sender can send Raft messages, but `identify` rejects its handshake.
 - The cached handshakes and checks are dropped when the membership or this node's identity changes.
 """
 

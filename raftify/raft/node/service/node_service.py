@@ -1,19 +1,25 @@
 """NodeService: the requests that this node processes itself, for local callers and for RPCs.
 
 This class is the local implementation of `NodeApi`; `RemoteNode` is the one that calls another
-node. It has little logic, and passes most calls to the part of the node that implements them. It
+node. The requests are proposals, queries, calls of the program's `Service`, changes of the
+membership and of the leader, discovery, snapshots, backups, log compaction, and reports.
+
+The class has little logic, and passes most calls to the part of the node that implements them. It
 does not check the roles of callers, and it forwards no request: `LeaderClient` does that. So a
-request for the leader fails with NotLeader on another node. Each use of the core is queued for the
-task of `RaftLoop`.
+request for the leader fails with NotLeader on another node. Each change of the core is queued for
+the task of `RaftLoop`. A snapshot that `make_snapshot` has requested continues after the caller's
+timeout.
 
 There are three kinds of queries, each with a separate `ReadBatcher`:
 
 - By default, only the leader answers, after a quorum has confirmed it.
-- With `local`, any member answers, after it has applied a read index of the leader.
+- With `local`, any member answers, after it has applied the leader's commit index (a read index).
 - With `stale`, any node answers from its current state.
 
-When this node no longer leads, the default queries that wait for its state machine fail with
-NotLeader. Their callers then repeat them at the next leader.
+When this node no longer leads, the next tick fails the waiting default queries with NotLeader, so
+that their callers repeat them at the next leader. A query that has started continues. Queries with
+the same data as the one that the state machine is running stay, too, because they could block the
+next leader.
 """
 
 from __future__ import annotations

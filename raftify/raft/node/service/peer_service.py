@@ -1,21 +1,26 @@
 """PeerServiceImpl: the side of a node that its transport calls.
 
-The class checks the handshake of each peer: the cluster, the receiver's id, the feature levels, a
-removal of the sender, and its proof (`Authenticator`). It records the address and the versions of
-an accepted peer. It queues the messages of peers for `RaftLoop`, and also the transport's reports
-about unreachable peers and sent snapshots.
+A peer identifies itself with a handshake, which the transport passes to this class. The class
+checks the cluster, the receiver's id, whether the releases are compatible (feature levels), a
+removal of the sender, and the sender's proof of membership (`Authenticator`). It records the
+address and the versions of an accepted peer. It queues the messages of peers for `RaftLoop`, and
+also the transport's reports about unreachable peers and sent snapshots. It also gives the transport
+access to other parts of the node: `NodeService` and `LeaderClient` for requests, the files of
+snapshots, and the health checks.
 
-It also handles the opposite case: a peer rejects this node. NodeRemoved and StoreIdMismatch mean
-that this node must stop, but a single peer can be wrong. Example: node 3 of five voters was removed
-while it was stopped, and now restarts. Node 1 answers NodeRemoved. Node 3 logs it, and contacts the
-other members. When three of the four other voters have rejected it, it stops. One answer is enough
-if it confirms that a quorum has persisted the removal; see `report_rejected`.
+It also handles the opposite case: a peer rejects this node. NodeRemoved and StoreIdMismatch (the
+cluster knows this id with another disk) mean that this node must stop, but a single peer can be
+wrong. Example: node 3 of five voters was removed while it was stopped, and now restarts. Node 1
+answers NodeRemoved. Node 3 logs it, and contacts the other members. When three of the four other
+voters have rejected it, it stops. One answer is enough if it confirms that a quorum has persisted
+the removal, or if this node knows no other member; see `report_rejected`.
 
 Invariants:
 
-- A new node that still looks for its cluster accepts no handshake.
-- Only NodeRemoved and StoreIdMismatch can stop this node. If the node has a membership, they count
-  only with the proof of a member.
+- A new node that still looks for its cluster accepts no handshake. It passes the caller's address
+  to `Discovery`.
+- Other rejections than these two are only logged. If the node has a membership, the two count only
+  with the proof of a member.
 - An unchanged rejection of a peer is logged at most once in 30 s, except at the debug level.
 """
 

@@ -1,32 +1,37 @@
 """ServiceHost: passes requests, queries and streams to the program's `Service`, within limits.
 
-The handlers of a `Service` can fail or never answer, and clients can call them at any rate. So this
-class adds the deadlines and the limits, and converts the exceptions. A program calls `serve`
-shortly after the start of its node. So in the first second, a node without a `Service` refuses
-requests and streams with a retryable error. Queries wait for that second if the state machine has
+A `Service` is a set of handlers that the program registers with `Raft.serve`. They can fail or
+never answer, and clients can call them at any rate. So this class adds the deadlines and the
+limits, and converts the exceptions. A program calls `serve` shortly after the start of its node. So
+in the first second, a node without a `Service` refuses requests and streams with a retryable error,
+and later with UnsupportedCommand. In that second, queries wait for `serve` if the state machine has
 no `query`.
 
-- A request runs only on the leader. Its future fails at the first tick after its deadline.
-- All queries of the node pass `answer_queries`, after their read index. They go to the `Service`
-  if it has `start_query`, and otherwise to the state machine. `ReadBatcher` has their limits.
-- A stream runs on any member. The client fetches each message with a call of `read_stream`.
+- A request starts only on the leader. Without an answer, it fails at the first tick after its
+  deadline, but may still take effect.
+- All queries of the node pass `answer_queries`. They go to the `Service` if it has `start_query`,
+  and otherwise to the state machine. `ReadBatcher` has their limits, and obtains their read index.
+- A stream runs on any member. The client fetches each message with a call of `read_stream`. Between
+  two such calls, the stream is *idle*.
 
 Example of a stream: a client calls `read_stream` without an id, and with a timeout of 10 s. The
-host creates the iterator, and starts a task that takes its next message. After 5 s there is none,
-so the client gets only an id, and calls again with it. The task has continued meanwhile. Its
-message is returned together with a new id. If the client does not call for 30 s, the stream is
-closed.
+host creates the iterator, and starts a task that takes its next message. After half of the timeout
+there is none, so the client gets only an id, and calls again with it. The task has continued
+meanwhile. Its message is returned together with a new id. If the client does not call for 30 s, the
+stream is closed.
 
 Invariants:
 
 - A request is refused with Overloaded while `Config.max_pending_requests` requests or
-  `Config.max_send_queue_bytes` bytes are pending.
+  `Config.max_send_queue_bytes` bytes are pending, and with ProposalTooLarge above
+  `Config.max_proposal_bytes`.
 - At most `Config.max_client_calls` streams are open. A further stream replaces the one that has
-  been idle the longest, or is refused if none is idle. Idle streams hold at most 16 MiB together.
+  been idle the longest, or is refused if none is idle. An idle stream is also closed if its next
+  message raises the unread bytes of all idle streams above 16 MiB.
 - A stream never skips a message. Each id is valid for one read, and the read of a closed stream
   fails. A read also fails if it has no message and this node has no leader.
-- An exception of a handler fails only its call. Unless it is a RaftifyError, only the log has its
-  text.
+- An exception that a handler raises fails only its call. Unless it is a RaftifyError, only the log
+  has its text. An exception that a handler sets on a future is passed on unchanged.
 """
 
 from __future__ import annotations
