@@ -1,5 +1,8 @@
 """NodeContext, the objects that all parts of a node share, and PeerAddresses.
 
+`NodeContext` has no logic. It bundles the configuration, the state, the storage, the core, the
+transport and the threads, so that each part gets them as one argument.
+
 `PeerAddresses` decides at which address the transport reaches each peer. The membership alone is
 not sufficient, because it can be old. Example: node 2 restarts at another address and becomes the
 leader, while the membership of node 3 still has the old address. The entry with the new address can
@@ -8,10 +11,15 @@ handshake of node 2, until the membership has another address for node 2 than it
 same reason, a node answers callers that its membership lacks, such as a leader that has joined
 while the node was down.
 
+Addresses are also *suggested* by answers of `Discovery` and by join tickets. At the start, those in
+`Config.initial_peers` replace the ones in the membership. If a joining node has the address of an
+older id, as after a lost disk, the transport gets only the joining node.
+
 Invariants:
 
-- Reported addresses are kept only in memory, and never change the membership.
-- For 10 s, the address in a member's handshake has priority over a suggested one, which can be old.
+- This class keeps addresses only in memory, and never changes the membership.
+- The latest address for a member is used. But a suggestion, which can be old, is ignored for 10 s
+  after a handshake of that member.
 - The addresses of at most 16 non-members are kept, because a caller can invent ids.
 """
 

@@ -3,24 +3,30 @@
 Raft replaces only a silent leader. A leader with a slow disk still sends heartbeats, and delays all
 writes. A fixed limit cannot find it: a flush of 2 s is a fault in one cluster, and normal in
 another. So each node compares the measurements of all members, which `HealthProbes` delivers once
-in each round. A value is bad if it exceeds a floor plus five times the best value of another voter.
+in each *round* (one election timeout). A value is bad if it exceeds a fixed minimum, the *floor*,
+plus five times the best value of another voter. This module only compares; other parts report and
+act.
 
 Example: a flush takes 2 ms on node 1, 3 ms on node 2, and 400 ms on node 3. The limit for node 3 is
 about 50 ms + 5 * 2 ms, so its disk is bad. Node 3 is *suspect* at once, and is avoided as the next
 leader. After three such rounds in a row it is *degraded*: the status shows a `Problem`, and if node
-3 leads, `AutomaticTransfer` moves the leadership.
+3 leads, `AutomaticTransfer` can move the leadership. A single slow flush makes a member only
+suspect.
 
-The delay of the event loop, blocking calls of the state machine and round trips are compared in the
-same way. If most links of a member are bad, and at least two, the cause is the *network* of that
-member. Otherwise each bad *link* is reported. Wall clocks are compared with a fixed limit of 2 s.
+The delay of the event loop and blocking calls of the state machine are compared in the same way,
+with other floors. The round trip of a *link* between two members is compared with the time in which
+the best voter reaches a majority. If most links of a member to voters are bad, and at least two,
+the cause is the *network* of that member. Otherwise each bad link is reported. A wall clock is
+wrong if it differs from most others by more than 2 s.
 
 Invariants:
 
 - No member is degraded if all members are equally slow.
 - The floors hide differences that callers do not notice, such as 0.1 ms and 1 ms.
-- A single bad link and a wrong clock make no member suspect.
-- A wrong clock is only a warning. So is a steady delay of a link or a network, because the member
-  can be distant on purpose.
+- A bad disk, event loop, state machine or network makes a member suspect. A single bad link and a
+  wrong clock do not.
+- The `Problem` of a wrong clock is only a warning. So is that of a steady delay of a link or a
+  network, because the member can be distant on purpose. A distant member is still suspect.
 """
 
 from __future__ import annotations

@@ -1,21 +1,25 @@
 """How other tasks reach the core: a queue that only the task of `RaftLoop` processes.
 
-`RawNode` must not change between the creation of a Ready and its processing. If each handler called
-it directly, any `await` could allow such a change (hashicorp/raft#695). So other tasks put their
-work into `RaftLoopQueue`, and `RaftLoop` takes it in batches. The work is of five types: messages
-of peers, proposals, function calls, a tick, and the report that a Ready is durable.
+The core (`RawNode`) must not change between the creation of a Ready, its batch of work, and the
+processing of that Ready. If each handler called it directly, any `await` could allow such a change
+(hashicorp/raft#695). So other tasks put their work into `RaftLoopQueue`, and `RaftLoop` takes it in
+batches. The work is of five types: messages of peers, proposals, function calls, a tick, and the
+report that a Ready is durable.
 
 Example: a caller wants a leader transfer. `RaftLoopExecutor.call` queues the function and waits.
 `RaftLoop` wakes and runs the function on its own task. The caller gets the result or the error, or
-DeadlineExceeded if its timeout ends first.
+DeadlineExceeded if its timeout ends first. With `leader_only`, a node that does not lead at that
+moment raises NotLeader instead of running the function.
 
 Invariants:
 
 - The queue is used only on the event loop of the node, so it needs no lock.
 - If the limit for messages is reached, the sender waits. If the limit for proposals is reached, a
-  proposal fails at once with Overloaded.
+  proposal fails at once with Overloaded. Function calls have no limit.
+- A proposal above `Config.max_proposal_bytes` fails at once with ProposalTooLarge.
 - Ticks do not accumulate. After a blocked event loop, many ticks at once would start an election.
-- A function is skipped if its caller has stopped waiting before the function's start.
+- `RaftLoopExecutor` skips a function if its caller has stopped waiting before the function's start.
+  A timeout does not undo what a function has begun.
 - After `close`, new messages, proposals and calls fail with NodeStopped.
 """
 

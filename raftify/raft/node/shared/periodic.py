@@ -1,4 +1,12 @@
-"""The periodic tasks of a node: its tickers, and the check of its log directory."""
+"""The periodic tasks of a node: its tickers, and the check of its log directory.
+
+`run_ticker` calls a list of functions at a fixed interval, such as the `on_tick` methods of the
+parts. It does not make up for all ticks that a pause has missed. `watch_log_directory` runs a check
+of the storage every 2 s, which detects a deleted or replaced directory.
+
+Both run until they are cancelled, and catch no exception. `RaftNode` starts them, and stops the
+node if one of them fails.
+"""
 
 from __future__ import annotations
 
@@ -19,8 +27,8 @@ async def run_ticker(
 ) -> None:
     """Call each of `calls` every `interval` seconds, until cancelled.
 
-    Ticks that were missed while the process was paused are skipped. If they all ran afterwards,
-    an election timeout could pass before the node has read the heartbeats that wait for it.
+    After a pause of the process, at most two ticks run at once. If all missed ticks ran, an
+    election timeout could pass before the node has read the heartbeats that wait for it.
     `on_delay` gets the seconds by which each tick is late.
     """
     loop = asyncio.get_running_loop()

@@ -1,17 +1,22 @@
 """The state of a node that its parts share, and the means to wait for a change of it.
 
+`NodeState` has this node's identity, membership, role, term, leader, committed and applied index,
+and problems. It is in memory, and is not the state of the state machine.
+
 Many calls must wait for the node: for a leader, for a membership, or for an applied entry. They
 must not poll, and they must not wait forever if the node stops. So the parts of the node write
 their results to the plain attributes of `NodeState`, and then call `notify`. That method checks the
-conditions of the waiting calls.
+*condition* of each waiting call: a function that returns True when the wait is over.
 
 Example: a read needs entry 7, and `applied` is 5. It calls `wait_for_applied(7)`. The applier later
 sets `applied` to 8 and calls `notify`, which wakes all calls that wait for an index up to 8. These
-calls are frequent, so they are kept in a heap by index. Other conditions use `wait_until`.
+calls are frequent, so they are kept in a heap by index. Other conditions use `wait_until`. Both
+return at once if the condition is true already, and raise DeadlineExceeded after their timeout.
+`wait_forever_until` has no timeout.
 
 The module has three more classes:
 
-- `PeerActivity`: when each peer last sent a message, and what it has told about itself.
+- `PeerActivity`: when each peer last sent a message, its versions, and its reconnects.
 - `StateMachineCall`: marks the code that runs inside a call of the state machine.
 - `RuntimeConfig`: switches for the ticks, heartbeats and elections of a running node.
 
@@ -19,9 +24,10 @@ Invariants:
 
 - A waiting call notices a change only at `notify`. A condition that is true only between two calls
   of `notify` wakes no call.
-- When the node has ended, a call that still waits for its condition raises NodeStopped.
-- A wait that could never end raises ConfigError: a wait on another event loop, or inside a call of
-  the node's own state machine.
+- When the node has ended, a new wait raises NodeStopped. So does a call that still waits, unless it
+  waits for an index that was applied.
+- Two waits that would never end raise ConfigError: a wait on another event loop, and a wait inside
+  a call of the node's own state machine.
 """
 
 from __future__ import annotations
