@@ -1,25 +1,29 @@
 """BackupSource: sends the latest snapshot and the log after it as a backup file (decision 32).
 
-A backup must not pause the state machine, and must also work on a full disk. So the node takes no
-new snapshot. It sends data that it has already: a header, the entries after its latest snapshot,
-the file of that snapshot, and a SHA-256 of all these bytes. The caller fetches one chunk with each
-request. A task prepares the next chunk only when the previous one was taken.
+A backup must not pause the state machine, and must also work on a full disk. So a backup needs no
+new snapshot. Any member can send data that it has already: a header, the entries after its latest
+snapshot, the file of that snapshot, and a SHA-256 of all these bytes. The caller fetches one chunk
+with each request. A task prepares the next chunk only when the previous one was taken.
 
-Example: node 2 has a snapshot at index 100, and a caller begins a backup. Node 2 gets the read
-index 150 from the leader, and waits until it has applied that entry. It opens the snapshot file,
-and sends the entries 101 to 150 and then the file. If it takes a new snapshot meanwhile, the open
-file stays readable, and the compaction keeps the entries that are not sent yet, within its limits
-of bytes and disk space.
+Example: node 2 has a snapshot at index 100, and a caller begins a backup. Node 2 gets the commit
+index 150 from the leader (a read index), and waits until it has applied that entry. It opens the
+snapshot file, and sends the entries 101 to 150 and then the file. If it takes a new snapshot
+meanwhile, the open file stays readable, and the compaction keeps the entries that are not sent yet,
+within its limits of bytes and disk space.
 
-A stale backup does not ask the leader, so it works without a majority. It contains this node's
-whole log, including entries that may not be committed.
+A stale backup does not ask the leader, so it works without a majority. It contains all of this
+node's entries after the snapshot, including those that may not be committed.
+
+The caller writes the file, and `start/restore.py` restores it.
 
 Invariants:
 
 - A backup that is not stale contains all writes that were acknowledged before it began. A node
   whose state is known to be wrong refuses such a backup.
-- Entries that a replay does not need are sent without their data, because they can contain the
-  secret store ids. The membership in the header has none either.
+- Only entries for the state machine and agreed digests of the state keep their data. Others, such
+  as membership changes, are sent empty, because they can contain the secret store ids. The
+  membership in the header has no store ids either.
+- If the snapshot file is corrupted, the backup fails, and the node takes a new snapshot.
 - At most 8 backups run at a time. A backup ends if its caller takes no chunk for 60 s.
 """
 

@@ -4,25 +4,31 @@ Without snapshots, the log would fill the disk, and each start would apply all e
 section 7). One task takes a snapshot when there is one of these reasons:
 
 - The entries, their bytes or the time since the latest snapshot have reached a limit in `Config`.
-  For a persistent state, the limits of entries and bytes count only when the log has outgrown the
-  state, because a snapshot copies the whole state.
-- The storage quota needs space, and a snapshot would free most of the log.
+  For a `PersistentStateMachine`, the limits of entries and bytes count only when the log has
+  outgrown the state, because a snapshot copies the whole state.
+- The storage quota needs space, a snapshot would free most of the log, and at least one of those
+  limits is enabled.
 - A caller or a follower needs a newer snapshot, or the file of the latest one is corrupted.
 
-Example: the latest snapshot is at index 100, and entry 200 makes the next one due. The task waits
-for this node's snapshot turn (`SnapshotTurns`). The runner writes the state at index 205 to a new
-file. When the membership of that index is durable, the storage makes the file its latest snapshot.
-With `snapshot_keep_entries=50`, the log is then compacted up to index 155. If a follower or a
-backup is still reading at index 120, the entries after 120 stay.
+Example: the latest snapshot is at index 100, and entry 200 makes the next one due. If the snapshot
+may be long, the task waits until no other member takes one (`SnapshotTurns`). The state machine
+writes the state at index 205 to a new file. When the membership of that index is durable, the
+storage makes the file its latest snapshot. With `snapshot_keep_entries=50`, the log is then
+compacted up to index 155. If a backup or an active follower of this leader is still reading at
+index 120, the entries after 120 stay.
 
 The kept entries spare a slow follower a snapshot. `Config.snapshot_keep_bytes` limits their size
 (`AppliedSizes`), and they are deleted when space is short. If the archive is enabled, `Archiver`
-copies entries to it before they are deleted.
+copies entries to it before they are deleted; entries that it cannot copy stay.
+
+The class also compacts on request (`purge`), and creates the file for a snapshot that the leader
+sends. It neither sends nor restores snapshots: the transport and `Applier` do that.
 
 Invariants:
 
 - Only one snapshot is taken at a time. It contains the state and the membership of one index.
-- No snapshot is saved of a state that was wrong or damaged at any time since the snapshot began.
+- No snapshot is saved of a state that was known to be wrong or damaged at any time since the
+  snapshot began.
 - The log is never compacted beyond the latest snapshot.
 - A failed snapshot does not stop the node, because the log still has all entries. The next
   automatic attempt follows after 10 s. A corrupted log does stop the node.

@@ -2,18 +2,19 @@
 
 A start applies all entries after the latest snapshot again. If a new release has changed `apply`,
 these entries get other results than those that callers have received. So a clean stop saves the
-state, and the next start applies no old entry (decision 23). A state machine with its own files
-needs no such snapshot, and gets none.
+state, and the next start does not apply these entries again (decision 23). A state machine that
+keeps its state on a disk itself (`PersistentStateMachine`, or `applied_index`) gets no such
+snapshot.
 
 The stop snapshot is a separate file, and not the latest snapshot of the storage. A regular snapshot
 would delete the previous one, and a rollback would then depend on a state that the new release has
 written.
 
 Example: the latest snapshot is at index 100, and node 2 stops with entries up to 150 committed. It
-applies the remaining entries, and writes the state to a file whose name has the index 150, the term
-and the digest. The next start restores that file and compares the digest, which detects a
-`snapshot` or `restore` method that omits data. It then continues with entry 151. The file is
-deleted when a snapshot of either kind covers index 150, or when disk space is short.
+applies the remaining entries, for about one election timeout at most. It writes the state to a file
+whose name has the index 150, the term and, if available, the state machine's digest (a hash of the
+state). The next start restores that file, and continues with entry 151. The file is deleted when a
+snapshot of either kind covers index 150, or when disk space is short.
 
 Invariants:
 
@@ -21,9 +22,12 @@ Invariants:
   log after it remain complete, so an operator can always delete the file.
 - The file is restored only if its index is committed, is newer than the latest snapshot, and has
   the same term in this node's log. An obsolete or corrupted file is deleted.
-- A wrong state gets no stop snapshot.
+- The start fails if `restore` fails, or if the restored state has another digest and the settings
+  do not accept that. This detects a `snapshot` or `restore` method that omits data.
+- A state that is known to be wrong or damaged gets no stop snapshot.
 - The stop waits for this work for at most `Config.shutdown_timeout`. After a failure or a timeout,
-  the node logs a warning and stops without the snapshot.
+  the node logs a warning and stops without the snapshot. It does so at once if its last snapshot
+  took longer than the remaining time.
 """
 
 from __future__ import annotations

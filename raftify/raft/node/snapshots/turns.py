@@ -4,7 +4,8 @@ All members reach the limits for a snapshot at the same log index. If they all t
 disks would be busy, and no majority could write to its log. A state machine also applies no entries
 while its `snapshot` method runs. On the leader, this pause stops all writes. So a member needs a
 snapshot turn: the leader's permission, which only one member has at a time. `SnapshotTurns` grants
-the turns while this node leads, and otherwise asks the leader for them.
+the turns while this node leads, and otherwise asks the leader for them. `SnapshotManager` takes the
+snapshots.
 
 Example: nodes 1 (the leader), 2 and 3 reach the limit at index 10,000.
 
@@ -14,17 +15,18 @@ Example: nodes 1 (the leader), 2 and 3 reach the limit at index 10,000.
 3. Node 1 is next. The reported pause is long, so it transfers its leadership to node 3, which has
    just caught up. It then asks node 3 for a turn, and takes its snapshot as a follower.
 
-A member does not wait for a turn if it is the only member, if its previous snapshot was short (at
-most half an election timeout), or if no leader answers. It also does not wait if a caller or a
-follower needs the snapshot, and nothing shows that it will be long. The leader keeps its leadership
-if the pause is short, if no healthy voter can take over, or if a follower has requested a snapshot
-to replace its state.
+A snapshot of unknown duration, such as the first one, counts as long. A member does not wait for a
+turn if it is the only member, if its previous snapshot was short (at most half an election
+timeout), or if no leader answers. It also does not wait if a caller or a follower needs the
+snapshot, and nothing shows that it will be long. The leader keeps its leadership if the pause is
+short, if no healthy voter can take over, or if a follower has requested a snapshot to replace its
+state.
 
 Invariants:
 
 - A leader grants one turn at a time, in the order in which the members began to ask.
 - A turn ends after 30 s without a renewal, and at the latest after `Config.snapshot_timeout`. So a
-  crashed or hanging member only delays the other members.
+  crashed or hanging member only delays the other members. Its snapshot is not cancelled here.
 - Turns are not stored in the log. A new leader grants none in its first second, so that the member
   whose snapshot is running can ask first. Turns that overlap cost time, but never correctness.
 """
@@ -139,7 +141,7 @@ class SnapshotTurns:
 
     @asynccontextmanager
     async def turn(self, *, is_urgent: bool) -> AsyncIterator[None]:
-        """Wait for this node's turn, and run the block in it.
+        """Wait for this node's turn, unless none is needed, and keep it during `async with`.
 
         Args:
             is_urgent: a caller or a follower waits for the snapshot. A snapshot of unknown
