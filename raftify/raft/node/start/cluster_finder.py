@@ -5,28 +5,31 @@ new machine, or a lost disk. A node that wrongly creates a cluster would accept 
 real one. So a node decides with the answers of the others (`Discovery`), regularly and after each
 answer (decision 20). A node is *new* if it has no log and no vote. The first case that applies:
 
-1. The node has a leader. Nothing is to be done.
-2. An answer has a membership with this node's store. A new node takes its id from there. The node
-   contacts the leader, in case one of them has an old address of the other.
-3. An answer has a membership without this node. A new node reserves an id, and asks the leader to
-   add it as a learner. A node with a log asks again with its id, unless it was removed. The node
-   stops if it is refused for too long, for example because another machine uses its name.
-4. The node is new, and so are all others. They create a cluster.
-5. Otherwise the node waits, and logs the reason. It also waits if it finds two unrelated clusters.
+1. The node has a leader. It only warns of doubtful settings.
+2. An answer has a membership with the store id of this data directory. A new node takes its id from
+   there. The node contacts the leader, in case one of them has an old address of the other.
+3. An answer has a membership without this node. The node asks the leader to add it as a learner,
+   unless it was removed. A new node without a fixed id first reserves one. The node stops if it is
+   refused for too long: another machine uses its name, or its fixed id belongs to another disk.
+4. The node is new, and so are all nodes in its list of addresses. They create a cluster.
+5. Otherwise the node waits, and logs the reason. A new node also waits, instead of joining, if it
+   finds two unrelated clusters. This class sets no time limit for waiting.
 
 Example for case 4: the new nodes a, b and c ask each other. Each computes the same first membership
 (the *plan*), and puts its UID into its answers. Node a has id 1 in the plan. When it has run for
 3 s and all answers have that UID, it writes the first log and campaigns. The nodes b and c write
 the same log when its vote request arrives. If a does not do this, b does it a second later.
 
-`Rivals` is checked before each decision, also while the node has a leader.
+Before each decision, also in case 1, `Rivals` looks for a second cluster with the same name.
 
 Invariants:
 
 - A node creates a cluster only if it is in its own list, and if all listed nodes have answered in
   the last 3 s that they are new and have the same plan.
 - It creates none while a member of an existing cluster calls it. Only with `Config.initial_peers`
-  it ignores callers, and does not wait for the 3 s.
+  it ignores callers, and does not wait until it has run for 3 s.
+- It creates none if it is a learner, if its settings forbid that, or if its directory still has the
+  log of an earlier member.
 - A node with a log or a vote never creates a cluster. A node with a log joins no other cluster.
 - At most one action (take an id, create, join) runs at a time.
 """

@@ -2,13 +2,15 @@
 
 Raft messages travel only inside a cluster. A node also needs to find its cluster, and to notice a
 second one with the same name. So it sends *questions*, once a second, and more often just after the
-start of a new node. An answer says whether the other node is new, and has its leader and its
-membership. This module keeps the latest answer of each address for 10 s. `ClusterFinder` and
-`Rivals` make the decisions.
+start of a new node. An answer says whether the other node is *new* (no log, no term, no vote), and
+has its leader and its membership. This module keeps the latest answer of each address for 10 s.
+`ClusterFinder` and `Rivals` make the decisions.
 
 - A node without a leader asks the addresses in its settings, and the members that it knows.
-- The leader asks the same addresses, except those of active members.
-- Each node asks *callers* from another cluster in return, and the other members of that cluster.
+- The leader asks the same addresses, except those of active members. A follower that has a leader
+  asks none of them.
+- Each node asks its *callers*: nodes of another cluster that have contacted it in the last 10 s. A
+  node with data also asks the other members of such a cluster.
 
 So a healthy cluster whose settings list only members has no questions. With `initial_size`, DNS
 names in the settings are replaced by their addresses.
@@ -16,15 +18,16 @@ names in the settings are replaced by their addresses.
 Example: node a has lost its disk, and lists only its own address. The leader b misses a, and asks
 its address. So a records b as a caller, asks b in return, and learns of its cluster.
 
-Store ids are secret, but the nodes that create a cluster must exchange them. So a new node puts its
-store id into its questions, only to the addresses in its settings.
+The store ids of the data directories are secret, but the nodes that create a cluster must exchange
+them. So a new node puts its store id into its questions, only to the addresses in its settings.
 
 Invariants:
 
-- An answer has fingerprints instead of store ids. The exception is a caller that has sent a store
-  id of the first membership, while that membership is current: it needs the same first log.
-- Any program can ask. So a question can only add an address to ask, or a store id that counts when
-  an answer has its fingerprint. The numbers of both are limited.
+- An answer has fingerprints (hashes) instead of store ids. The exception is a question with a store
+  id of the first membership, while that membership is current: its sender needs the same first log.
+- Any program can ask. So a question can only add a caller, or a store id that counts when an answer
+  has its fingerprint. The numbers of both are limited. A caller can delay the creation of a
+  cluster.
 - At most one question to an address runs at a time. The age of an answer counts from its question.
 """
 
@@ -218,8 +221,9 @@ class Discovery:
     def record_caller(self, address: str, cluster_uid: str) -> None:
         """Ask the node at `address` too, if it calls this node and belongs to another cluster.
 
-        The call has no other effect, because any program can make it. A new node asks all callers,
-        also those of the cluster that it tries to join: it must not create another one.
+        Any program can make the call, so it has only one more effect: `ClusterFinder` delays the
+        creation of a cluster. A new node also records the callers of the cluster that it tries to
+        join, because it must not create another one.
         """
         if not cluster_uid or (cluster_uid == self._state.cluster_uid and not self.is_new()):
             return

@@ -1,17 +1,21 @@
-"""The first membership of a cluster and its UID, for every way to create a cluster.
+"""Computes the first membership of a new cluster and its UID, and implements `initialize`.
 
 The nodes that create a cluster have no leader yet, but must all start with the same log. So each
 node computes the first membership itself, with a function that depends only on the name of the
-cluster and on the members. The UID of the cluster is a hash of these values. Two nodes that have
-found different members get different UIDs, and reject each other's messages.
+cluster, the members, and the feature level of the release. The UID, which distinguishes clusters
+with the same name, is a hash of these values. Two nodes that have found different members get
+different UIDs, and reject each other's messages.
 
 Example: the machines "b", "c" and "a" find each other, in any order. `with_ids` gives them the ids
-2, 3 and 1 on each node, and `first_membership` returns the same UID on each. If they lose all disks
-and start again, their new random store ids lead to another UID.
+2, 3 and 1 on each node: in the order of the names, with learners last, unless
+`Config.initial_peers` sets the ids. Then `first_membership` returns the same UID on each. If they
+lose all disks and start again, the new random ids of their data directories (store ids) lead to
+another UID.
 
 `initialize` is the manual way: a caller names the members, and one waiting voter starts its log
-with them. It knows no store ids, so equal members lead to an equal UID. A repeated call succeeds
-without an effect. A call on a node of another cluster is rejected.
+with them. It uses neither store ids nor the feature level, so equal members lead to an equal UID.
+The call succeeds without an effect if the node's cluster has this UID, or the same ids and
+addresses. On a node of any other cluster, it is rejected.
 """
 
 from __future__ import annotations

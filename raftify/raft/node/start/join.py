@@ -1,4 +1,9 @@
-"""The request of a node to join a cluster, for `Raft.open` and for `Raft.join_cluster`."""
+"""The request of a node to join a cluster, for `Raft.open` and for `Raft.join_cluster`.
+
+`ask_to_join` gives the addresses of the members to the transport, so that this node can respond to
+them. It then sends one membership change, and raises its errors. The caller reserves the node's id
+before, finds the leader, and repeats the request. The leader's side is in `node/membership/`.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Gives the state machine its state when a node starts."""
+"""Gives the state machine its state when a node starts, before the node opens its port.
+
+The source is the first usable one of these: the state machine's own files, the snapshot of the last
+clean stop, and the latest snapshot. Other parts do the loading; this module chooses. If the state
+machine has a digest (a hash of its state), `StateComparison.check_replay` can then apply the log up
+to the last digest on which the members agreed, and compare. An error fails the start. The remaining
+entries are applied when the node runs.
+"""
 
 from __future__ import annotations
 

@@ -2,21 +2,29 @@
 
 A node that starts with the wrong data can lose acknowledged writes. Example: node 2 votes in term
 5, and an operator then replaces its directory by yesterday's backup. Node 2 has forgotten its vote,
-and could vote for a second leader in term 5. This module makes all checks that need only the disk
-and the settings. `ClusterFinder` makes the decisions that need other nodes.
+and could vote for a second leader in term 5. This module makes the checks that need only the disk
+and the settings. The storage itself recognizes copied files, but not a copy of a whole volume; see
+`storage/records/origin.py`. `ClusterFinder` makes the decisions that need other nodes.
 
 `open_data_directory` is the first step of `Raft.open`. It *sets aside* a copied or restored log:
-the data moves into a subdirectory, and the node continues as a new one. The log of a removed node
-is set aside with `rejoin`, and raises NodeRemoved without it.
+the data moves into a subdirectory, and the node continues as a new one. A log that records the
+removal of its node is set aside with `rejoin`, and raises NodeRemoved without it.
 
 `prepare_store` runs at every start. It refuses a copied storage, one of another node or cluster,
-and settings that would have no effect. A storage with a log is resumed. A new one gets a random
-store id. It also gets a first log if the node creates a cluster alone, with or without a snapshot.
+and settings that would have no effect. A storage with a log is resumed; with
+`Config.bootstrap_from_snapshot`, it is refused. A new storage gets a random store id, which
+identifies this directory to the cluster. It also gets a first log if a node of `Raft.bootstrap`
+creates a cluster alone, with or without a snapshot. A node of `Raft.open` gets its first log only
+when it runs.
+
+Smaller functions open LMDB or RocksDB by name, derive the `ClusterSettings` for `Raft.bootstrap`,
+and decide whether a node campaigns at once at its start.
 
 Invariants:
 
 - No data is deleted here, and an existing log is never replaced.
-- In a directory with a log that was set aside, `prepare_store` creates no empty cluster.
+- In a directory with a log that was set aside, `prepare_store` creates a cluster only from a
+  snapshot.
 - A storage is used by one node of this process at a time (`claim_storage`).
 """
 

@@ -5,20 +5,24 @@ result is a *new* cluster, as after `raftify-cli recover`: it has a new UID, thi
 member, and its term is 10^9 higher. Other machines join it with empty directories.
 
 `restore_backup` fills an empty data directory, without a running node. It writes the snapshot and
-the entries of the backup, appends clock entries (`_record_lost_clusters`), and recovers the log.
+the entries of the backup, which all count as committed. It appends entries from which the state
+machine can count the recoveries (`_record_lost_clusters`), and then calls `recover` of the storage.
 Example: a backup ends in term 5, and the old cluster went on to term 8. The restored cluster has a
-term above 1,000,000,005, so a term that serves as a fencing token does not repeat. If the same
-backup was restored before, `earlier_restores=1` adds another 10^9.
+term above 1,000,000,005, so a number that a program derives from the term, such as the fencing
+token of a lock, does not repeat. If the same backup was restored before, `earlier_restores=1` adds
+another 10^9.
 
 `restore_snapshot` serves `Config.bootstrap_from_snapshot` at the start of a node, with any storage.
 A snapshot file has only the state. It has neither the UID nor the term of the old cluster, so the
-new cluster does not know its predecessor, and counts its term from the start.
+new cluster does not know its predecessor, and the 10^9 are added to the first term of a cluster.
+Two restores of a snapshot start with the same term.
 
 Invariants:
 
 - Existing data is never replaced: the directory must be empty, or the storage must have no log.
 - After an error or a crash, no node starts with a part of the data. The call can be repeated.
-- Each restore gives the membership a new `restore_id`.
+- Each restore gives the membership a new `restore_id`, which shows that the data may have gone back
+  to an earlier state.
 """
 
 from __future__ import annotations

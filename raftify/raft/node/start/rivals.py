@@ -2,12 +2,14 @@
 
 Two clusters with one name would both accept the writes of clients. That can happen in two ways: a
 node creates a cluster because its disk is missing while all other members are down, or old members
-still run after `raftify-cli recover`. This module detects both in the answers of `Discovery`.
+still run after `raftify-cli recover`. This module detects both in the answers of `Discovery`, so
+only after the clusters can reach each other.
 
-Another cluster *claims* this node if it contains this machine, or if this node's cluster was
-recovered from it (a *predecessor*). It is a *rival* if at least as many nodes answer for it as
-support this node's cluster. A node with a rival steps down, and does not campaign. A smaller
-cluster only causes an error in the log.
+Another cluster *claims* this node if it has a member with this machine's name or address, or if
+this node's cluster was recovered from it (a *predecessor*). Such a cluster is a *rival* if at least
+as many nodes answer for it as for this node's cluster. This node counts itself, and as the leader
+it counts its active members instead of their answers. A node with a rival steps down, and does not
+campaign. Any other claim only causes an error in the log. A cluster without a claim is ignored.
 
 Example: node a of the cluster {a, b, c} starts without its disk while b and c are down. It lists
 only itself, and creates the cluster {a}. Then b and c return, and call a. Two nodes answer for the
@@ -16,14 +18,14 @@ old cluster and one for the new one, so a stops leading. The nodes b and c conti
 Invariants:
 
 - Any program can invent a cluster. So a rival must answer at an address in the settings or in the
-  membership. A node also believes callers only if its cluster has one voter, or if it lists only
-  itself.
-- After a restart, the only voter of a cluster leads only when it has listened for callers, if its
-  settings have addresses.
+  membership. Other addresses count only if this node's cluster has one voter or the node lists only
+  itself, and only for a cluster that contains this machine.
+- After a restart, the only voter of a cluster leads only when it has waited 1.5 s for calls of
+  another cluster, if its settings have addresses.
 - A node may lead again when the other cluster is no longer a rival. The only voter of a cluster may
   not until its restart, unless the rival was a predecessor.
-- The node stops with an error if a cluster that was recovered from its own answers at the address
-  of a member.
+- The node stops with an error if its cluster is the predecessor of a cluster that answers at the
+  address of a member.
 """
 
 from __future__ import annotations
