@@ -1,4 +1,12 @@
-"""MetricsCollector: reads the metrics of a node without waiting for the core."""
+"""MetricsCollector: reads the metrics of a node without waiting for the core.
+
+`read` returns a `Metrics` record of this moment: the role, the term, the indexes, the membership
+and the problems. Only a leader adds the progress of each peer, and the time since its last contact
+with a quorum; `Readiness` uses that time, too. After the stop, the indexes of the log keep the
+values of the last `read` before it, because the storage is closed.
+
+This module keeps no history and exports nothing. `monitoring/prometheus.py` is the exporter.
+"""
 
 from __future__ import annotations
 

@@ -3,25 +3,30 @@
 The responses of Raft cannot show why a member is slow: they wait for its disk, and followers do not
 talk to each other. So each member sends a probe to each other member once in a *round*, which lasts
 one election timeout. A probe waits neither for the disk nor for the state machine. It contains the
-sender's `MemberHealth`: its flush time, the delay of its event loop, the age of a blocking call,
-and the state of its links. At the end of each round, this node passes its own measurements and
-those of the other members to `ClusterHealth`, which compares them.
+sender's `MemberHealth`: its flush time, the delay of its event loop, the age of a call of the state
+machine that delays other work, and the round trips of its *links* to the other members. It also
+says whether the sender could lead now, and its priority, for the choice of the next leader. At the
+end of each round, this node passes its own measurements and those of the other members to
+`ClusterHealth`, which compares them.
 
 A probe has no separate response. The next probe in the other direction *answers* it. Example: node
-1 sends a probe at its time 10.000. Node 2 sends its next probe 0.6 s after the arrival, with
-`echo` 10.000 and `held` 0.6. Node 1 receives that probe at 10.602, so the round trip took 2 ms. The
-same probe gives the difference of the wall clocks.
+1 sends a probe at its time 10.000. Node 2 sends its next probe 0.6 s after the arrival, and returns
+both numbers in it (`echo` and `held`). Node 1 receives that probe at 10.602, so the round trip took
+2 ms. The same probe gives the difference of the wall clocks.
 
-A lost or unanswered probe is an *outage*. It is recorded as round trips of a whole round, so a link
-that loses messages looks slow.
+A lost probe or a late answer is an *outage*. It is recorded as round trips of a whole round. A link
+reports the fourth longest of its last ten round trips as its *slow round trip*. So repeated outages
+make a link look slow, but a single one does not.
 
 Invariants:
 
 - The round trip uses only differences of one clock, so the members need no synchronized clocks.
-- After a pause of this process, the node forgets its links, because they were not the cause.
-- While the node applies many bytes, probes can wait behind entries. A link that has been measured
-  then gets no new samples for its slow round trip.
-- A member whose last probe is older than 2.5 rounds is not part of the comparison.
+- After a pause of this process for more than a round, the node forgets its links, because they were
+  not the cause.
+- While the node applies more than 4 MiB in a second, probes can wait behind entries. A link that
+  has been measured then gets no new samples for its slow round trip.
+- A member whose last probe is older than 2.5 rounds is not part of the comparison. `HealthMonitor`
+  reports silent members.
 """
 
 from __future__ import annotations

@@ -5,22 +5,26 @@ operator must see that, but a warning in each second would hide all other log li
 
 Once a second, the monitor replaces `NodeState.problems`, which the metrics and the status read. It
 looks for a blocked event loop, a stuck or unusable state machine, a hanging disk, an exceeded
-quota, a missing leader and, on the leader, silent members. It adds the problems that the state
-machine reports, and the degradations of this node that `ClusterHealth` has found. For a stuck call
-of the state machine, it also logs the stack once.
+quota, a missing leader and, on the leader, silent members. The last two count after five election
+timeouts. The monitor adds the problems that the state machine reports, and the *degradations* of
+this node: `ClusterHealth` has found it much slower than other members, or its clock wrong. For a
+stuck call of the state machine, it also logs the stack once.
 
 Example: a write to the log hangs. After 10 s, the node has a problem of the kind `DISK`, and logs a
 warning. It repeats the warning after one more minute, then after 10 and after 100 minutes. When the
 write finishes, the node logs that the problem has ended.
 
-A blocked event loop can only be noticed afterwards, by a late tick. So this problem remains for a
-minute after the delay, and its end is not logged.
+A blocked event loop can only be noticed afterwards, by a tick that is more than half an election
+timeout late. So this problem remains for a minute after the delay, and its end is not logged. The
+end of a degradation is logged only after 30 s without it, because it often returns.
 
 Invariants:
 
-- The monitor only reports. It never stops the node, and never transfers the leadership.
+- The monitor only reports. It never stops the node, and never transfers the leadership. The health
+  checks (`Readiness`) do not depend on the problems.
 - A problem keeps its identity (`_Key`) while its text changes, so it is not logged as a new one.
-- A state machine cannot report a problem in the name of the node; see `_accepted`.
+- If a state machine reports a kind that is reserved for the node, such as `DISK`, it becomes a
+  problem of the kind `PROGRAM`; see `_accepted`.
 """
 
 from __future__ import annotations

@@ -1,24 +1,30 @@
 """Readiness: the results of the health checks of a node.
 
-A load balancer or a rollout asks three questions, and each includes the earlier ones. Is the node
-alive? Is it in contact with a leader, or as the leader with a quorum? Has it caught up? The first
-two answers come from the node's own state. The third answer needs the leader.
+A load balancer or a rollout asks three questions, and each includes the earlier ones. The result of
+each check is the reason for its failure, or "" if it passes.
+
+- `alive` passes until the node has stopped or failed, also while it starts.
+- `leader` passes if the node runs and has had a message of its leader within two election timeouts.
+  So followers pass, too. The leader itself needs such messages of a quorum.
+- `caught_up` passes if the state is nearly up to date. The node cannot know this alone.
 
 Example: the leader has committed entry 9,000, and node 3 waits for a snapshot, with a log that ends
 at entry 7. Heartbeats limit its commit index to its own log, so node 3 has applied all entries that
 it knows to be committed. It would consider itself up to date.
 
-So from the first check on, a task obtains a read index from the leader about once in each election
-timeout, and waits until the node has applied it. That is a *confirmation*. The node has caught up
-if its last confirmation began at most five election timeouts ago, and it is a member that has
-finished joining. The limit is a time and no number of entries, because a follower under load is
-always some entries behind.
+So from the first check on, a task obtains the leader's commit index (a read index) about once in
+each election timeout, and waits until the node has applied it. That is a *confirmation*. The node
+has caught up if its last confirmation began at most five election timeouts ago, and it is a member
+that has finished joining. The limit is a time and no number of entries, because a follower under
+load is always some entries behind. `check` waits up to 0.5 s for a missing confirmation; `read`
+does not wait.
 
 Invariants:
 
 - `alive` does not depend on other nodes, because a restart of this node cannot restore a majority.
 - A node that is never checked requests no read index.
-- A leader with too many reads does not make all nodes unready. Its commit index is used instead.
+- If the leader refuses the read with Overloaded, the commit index in its report is used, which no
+  quorum has confirmed. Otherwise an overload would make all nodes unready.
 """
 
 from __future__ import annotations

@@ -2,12 +2,13 @@
 
 The module has three parts:
 
-- `node_report` copies values from the parts of the node, and `last_entries` reads the end of the
-  log. Any client may read a report, so it contains no store ids.
+- `node_report` copies values from the parts of the node, and `last_entries` reads the last five
+  entries of the log. Any client may read a report, so it contains none of the secret store ids. For
+  that reason, only entries for the state machine have their data, if it is at most 4 KiB.
 - `with_decoded` converts these log entries to text, with a decoder of the user's program. An
   exception of the decoder becomes a part of the result.
-- `NodeTimeline` remembers the last elections and membership changes, and the time of the latest
-  snapshot.
+- `NodeTimeline` remembers the last 20 elections and changes of the voters or learners, and the time
+  of the latest snapshot. It looks for them at each tick, and keeps them only in memory.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ def node_report(
     health: HealthMonitor,
     timeline: NodeTimeline,
 ) -> NodeReport:
-    """Return the report without log entries. Its size depends only on the number of members."""
+    """Return the report without log entries. Its size does not grow with the log."""
     state, status, activity = context.state, context.raw.status(), context.activity
     now = state.loop.time() if state.loop else 0.0
     snapshot = context.storage.latest_snapshot()
