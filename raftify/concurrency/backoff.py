@@ -1,4 +1,9 @@
-"""Backoff: the delays between the attempts of a request."""
+"""Backoff: the delays between the attempts of a request.
+
+The base delay starts at 20 ms and doubles with each call, up to 0.5 s or another limit of the
+caller. Each result is a random time between half and all of it. The class only computes delays: the
+caller sleeps, decides when to give up, and creates a new `Backoff` to start again.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +12,7 @@ from typing import Final
 
 #: The first retry delay in seconds, about one round trip: a new leader may be ready immediately.
 FIRST_DELAY: Final = 0.02
-#: The longest retry delay in seconds, shorter than a usual election.
+#: The default for the longest retry delay in seconds, shorter than a usual election.
 MAX_DELAY: Final = 0.5
 
 

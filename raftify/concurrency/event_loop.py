@@ -6,12 +6,13 @@ of a node must keep running in such a test.
 - freezegun replaces `time.monotonic`, also in the modules that have imported it. That stops the
   timers of asyncio's own event loop, but not those of uvloop. `monotonic` reads the same clock
   through a function that freezegun does not replace. `RealTimeLoop` uses `monotonic`, and
-  `keep_timers_running` makes an existing event loop use it.
+  `keep_timers_running` makes an existing asyncio loop use it if freezegun is imported.
 - Both libraries replace the wall clock. gRPC computes a deadline with `time.time` and compares it
   with the real clock, so the transport asks `is_wall_clock_replaced` before it sets one.
 
-`new_event_loop` prefers uvloop. `tune_interpreter` changes settings of the whole process, so
-importing raftify does not call it.
+`new_event_loop` returns a loop of uvloop if that is installed, and otherwise a `RealTimeLoop`.
+`tune_interpreter` makes the garbage collector run less often, and threads release the GIL sooner.
+This affects the whole process, so importing raftify does not call it; `raftify-cli` does.
 """
 
 from __future__ import annotations

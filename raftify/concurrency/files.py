@@ -1,8 +1,10 @@
 """Opens the files of a data directory without following links, syncs and deletes them.
 
 Links: the owner of a data directory could replace a file by a symbolic link, for example to
-/etc/passwd. A command that runs as root would then overwrite that file. `private_opener` and
-`reject_links` refuse such links.
+/etc/passwd. A command that runs as root would then overwrite that file. `private_opener` refuses a
+file that is a link, except on Windows, and creates files that only their owner can use. It follows
+links to directories. So `reject_links` searches given names in the data directory, and all below
+them, for links. The data directory itself may be a link.
 
 Syncs: `sync_file` chooses the system call that makes data durable on this platform.
 
@@ -16,7 +18,7 @@ Invariants:
 - When `remove_file` returns, the name is gone. The space may become free later.
 - A file is shortened only if it has no other name and is not open elsewhere, for example in a
   running snapshot transfer. Only Linux can check this. In all other cases the thread only closes
-  the file.
+  the file. On Windows, `remove_file` simply deletes each file.
 """
 
 from __future__ import annotations

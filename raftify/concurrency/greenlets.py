@@ -3,12 +3,15 @@
 After such a patch, `threading.Thread` creates a greenlet, and all greenlets share one native
 thread. gRPC waits for events in C code, which would stop all of them, including the program.
 
-- A client works with gevent. gRPC and the event loop of the blocking API run on a `NativeThread`. A
-  greenlet of the program waits for their results with `GreenletWakeups`.
+- A client of the blocking API works with gevent. gRPC and the event loop of the blocking API run on
+  a `NativeThread`. A greenlet of the program waits for their results with `GreenletWakeups`.
 - A node is refused with gevent (`check_native_threads`). Its worker threads would be greenlets, so
   each disk write would stop the whole node.
-- eventlet is always refused. The native threads share locks and events with the program, and those
-  of eventlet fail between native threads.
+- eventlet is refused for clients, too, if it has patched the threads. The native threads share
+  locks and events with the program, and those of eventlet fail between native threads.
+
+Each refusal is a ConfigError. This module only detects the patches and provides the two classes.
+`blocking/loop_thread.py` and the transport's `channel.py` use them.
 """
 
 from __future__ import annotations

@@ -1,13 +1,16 @@
 """Runs a node for the lifetime of a web application, and handles the signals of a process.
 
-A node that fails cancels the `async with` block that has entered it. In the lifespan of a web
-server, that would end only the lifespan, and the server would continue without its node. So
-`run_in_background` enters the node in a separate task. An error of the start reaches the caller. A
-later failure is logged, and ends the process with status 1 if `exit_on_failure` is set.
+A node that fails cancels the `async with` block that has entered it. In the *lifespan* of an ASGI
+application, the code that runs around its whole life, that would end only the lifespan, and the
+server would continue without its node. So `run_in_background` enters the node in a separate task,
+and stops it when the lifespan ends. An error of the start reaches the caller. A later failure is
+logged. With `exit_on_failure`, the process then ends at once with status 1, without cleanup.
+Otherwise the server continues without its node.
 
-`handle_signal` replaces the handler of a signal, for programs that own their process.
-`on_stop_signal` adds a callback to the existing handlers of SIGINT and SIGTERM, which belong to the
-web server.
+`handle_signal` replaces the handler of a signal, for programs that own their process. During a
+`with` statement, `on_stop_signal` adds a callback to the existing handlers of SIGINT and SIGTERM,
+which belong to the web server. It has no effect outside of the main thread, or for a signal without
+a handler.
 """
 
 from __future__ import annotations

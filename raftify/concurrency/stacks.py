@@ -1,4 +1,9 @@
-"""The stacks of the threads and tasks of this process, for bug reports."""
+"""The stacks of the threads and tasks of this process, for bug reports.
+
+`format_stacks` returns one text of limited size, with all threads and the tasks of the calling
+thread's event loop. Tasks with equal stacks appear once. A frame has only its module, line and
+function, because variables could contain user data. `walk_coroutine` finds the frames of a task.
+"""
 
 from __future__ import annotations
 

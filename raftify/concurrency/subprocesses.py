@@ -1,4 +1,8 @@
-"""Imports a class in another process, for commands and for the conformance suites.
+"""Imports a class of the program in a child process.
+
+Replicated objects can run their commands in child processes, and the conformance suites run some
+tests there. This module starts no process. `subprocess_environment` returns the environment for
+one, with the parent's `sys.path`.
 
 The parent creates a `ClassReference` and sends it as JSON. The child passes it to `load_class`,
 which takes over the parent's `sys.path` and `sys.argv`, and imports the module.
@@ -16,9 +20,9 @@ only the statements before the last *main guard*, which is a top-level `if` that
 "__main__". In earlier comparisons with "__main__", it replaces `__name__` by a variable with
 another value.
 
-ConfigError is raised for a class inside a function or without a file, for a script without a main
-guard, and for a condition that gets the module's name in another way than from the variable
-`__name__`.
+The parent raises ConfigError for a class inside a function or without a file. The child raises it
+for a script without a main guard, and for an earlier comparison that it cannot change, such as one
+that reads `globals()["__name__"]`.
 """
 
 from __future__ import annotations

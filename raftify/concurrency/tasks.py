@@ -1,11 +1,14 @@
-"""Deadlines, supervised background tasks, shielding and cancellation.
+"""Deadlines, background tasks, shielding and cancellation.
 
-- `Deadline` divides one timeout among the steps of a call.
+- `Deadline` returns the remaining time of one timeout to each step of a call. It cancels nothing.
 - `BackgroundTasks` keeps tasks that no caller awaits, because asyncio holds only weak references to
-  tasks. It logs their failures, and cancels them when the node stops.
-- `run_shielded` finishes work such as a shutdown, even if the caller is cancelled.
+  tasks. It logs the failure of a task that was added with a `purpose`, and restarts none. `end`
+  cancels them when the node stops.
+- `run_shielded` finishes work such as a shutdown, even if the caller is cancelled. The caller gets
+  the cancellation afterwards.
 - `InterruptedBlock` cancels the body of `async with raft:` when the task of the node fails.
-- `cancel_and_wait` and `settle` cancel tasks and wait for them, with and without a time limit.
+- `cancel_and_wait` and `settle` cancel tasks, wait for them, and ignore their exceptions. Only
+  `cancel_and_wait` has a time limit, after which it logs a warning and returns.
 """
 
 from __future__ import annotations

@@ -1,22 +1,24 @@
 """The worker threads of a node, which keep disk I/O and user code off the event loop.
 
 A blocked event loop sends no heartbeats. So each kind of blocking call has one thread
-(`Executors`): writes to the log, calls of the state machine, and writes to snapshot files.
-`ThreadWorker.run` queues a call for such a thread, and returns a future of the event loop. The
-simulation replaces the threads by other implementations of `SerialExecutor`.
+(`Executors`): writes to the log, calls of the state machine that are not coroutines, and writes to
+snapshot files. `ThreadWorker.run` queues a call for such a thread, and returns a future of the
+event loop. The simulation replaces the threads by other implementations of `SerialExecutor`.
 
-A thread can starve beside a busy event loop (decision 40). Example: a command reads 100 records
-from LMDB, which releases the GIL for each. While the event loop computes, the thread waits for
-Python's switch interval of 5 ms to get the GIL back, so the command takes half a second.
+A thread can starve beside a busy event loop (decision 40). Example: a call reads 100 records from
+LMDB, which releases the GIL for each. While the event loop computes, the thread waits for Python's
+switch interval of 5 ms to get the GIL back, so the call takes half a second.
 
 `_GilShare` prevents this. While a call runs, a timer checks the CPU time of the event loop. If the
 event loop has computed for most of the time, say for 3 ms, it *pauses*: it blocks for 3 ms, and the
 thread has the GIL alone. A pause ends early if the call ends, or if the thread does not compute,
 because it waits for a disk or a lock. The storage thread mostly waits for the disk, so the event
-loop does not pause for it.
+loop does not pause for it. There are no pauses on a platform that cannot read the CPU time of
+another thread.
 
-User code may never end. `ThreadWorker.interrupt` then closes the worker, and raises an exception
-inside its thread. This ends a loop in Python, but not a call of a C function.
+User code may never end. A worker has no timeout, but its owner can call `ThreadWorker.interrupt`.
+Replicated objects do that with their workers. It closes the worker, and raises an exception inside
+its thread. This ends a loop in Python, but not a call of a C function or the wait for a lock.
 
 Invariants:
 

@@ -1,13 +1,15 @@
 """ClusterWatch: an iterator over changes that notices when it has lost its cluster.
 
 A quiet cluster and a lost cluster both send no changes, so a watch alone cannot distinguish them.
-Therefore each connection has a `Contact`, which runs a *check* every 5 s: it asks the leader to
-confirm that the connection is up to date. All watches of the connection share these checks.
+Therefore each *connection* (the client or node that creates watches) has a `Contact`, which runs a
+*check* every 5 s. A check calls the connection's `confirm` function, which returns when the leader
+has confirmed that the watches are up to date. All watches of the connection share these checks.
 
 Example: a watch has a `timeout` of 30 s, and the network fails. The next check begins at second
-100, and tries again every 0.5 s. At second 105, `is_connected` becomes False and one warning is
-logged. At second 130, the task that waits in the watch gets NoLeader. If the leader answers before
-that, the watch continues.
+100, and tries again 0.5 s after each error. At second 105, `is_connected` becomes False and one
+warning is logged. At second 130, the task that waits in the watch gets NoLeader. If the leader
+answers before that, the watch continues. A watch without a `timeout`, or without a waiting task,
+gets no such error.
 
 This module does not fetch changes and does not reconnect. The iterator that a watch wraps does
 that. The base class `ClosableIterator` lets another task end a wait in this iterator.
