@@ -1,21 +1,24 @@
 """Histograms of a node's latencies, in seconds of the event loop's clock.
 
 Timing each entry would slow a node down, and most nodes have no reader for the values. So a node
-measures only while an exporter is registered, and for 10 s after a DebugNode call. Even then it
-records one value for each batch, and times at most one write and one read of callers per
-millisecond. So the counts in a histogram are not the numbers of requests.
+measures only while an exporter of metrics is registered, and for about 10 s after a tool has
+requested its report (the call DebugNode). Even then it takes samples. It records one value for a
+whole batch, and times at most one write and one read of callers per millisecond. So the counts in a
+histogram are not the numbers of requests.
 
 - `commit`: on the leader, from the append of a batch until its commit.
 - `apply`: one batch in the state machine.
 - `disk_sync`: one write to the log with a flush.
 - `snapshot`: the creation of one snapshot.
-- `send`: from the queue of a peer until the message is written to its stream.
+- `send`: from the queueing of a message for a peer until its write to the stream. For each peer,
+  one message at a time is timed.
 - `write`, `read`: a whole call, on the member that the caller has called.
 
 Example: the leader appends the entries 5 to 9 as one batch, and `on_appended(9)` stores the time.
 `on_committed(7)` records nothing. `on_committed(9)` records one value for the batch.
 
-The errors of writes and reads are always counted, also while nothing is timed.
+The errors of writes and reads are always counted by their class, also while nothing is timed. The
+parts of the node record the values here, and `node/status/report.py` reads them.
 """
 
 from __future__ import annotations

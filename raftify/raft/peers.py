@@ -1,14 +1,19 @@
 """The members of a cluster, their ids and their addresses.
 
-`Peers` is the input of the user: the initial members of a cluster. `Membership` is the replicated
-state. It changes only when a log entry is applied, is persisted with that entry and is part of
-every snapshot. The module also has the answers that describe a cluster (`ClusterJoinTicket`,
-`ClusterView`, `DiscoveryAnswer`), and the checks of addresses, names and ids.
+`Peers` is the input of the user: the initial members of a cluster. Its constructor rejects an id or
+an address that occurs twice. `Membership` is the replicated state: the voters and learners with
+their addresses, the reserved ids, the blocked machines, the cluster's unique id and its feature
+level. A running node gets a new one from an applied log entry or from a snapshot. The methods of
+`Membership` only compute the new value. `node/membership/` decides whether a change is allowed.
+
+The module also has the answers that describe a cluster (`ClusterJoinTicket`, `ClusterView`,
+`DiscoveryAnswer`), the checks of addresses, names and ids, and the text that names a node in
+messages (`node_label`).
 
 A member has three identities, because disks and addresses change independently:
 
 - The *node id* is its identity in Raft. It belongs to one disk.
-- The *store id* is a random secret on that disk. Outsiders see at most its `fingerprint`.
+- The *store id* is a random secret on that disk. Outsiders see at most its `fingerprint`, a hash.
 - The *machine name* survives a lost disk. By default it is the address.
 
 Example: the machine "beta" is node 2, and loses its disk. It reserves id 4 for its new store, and
@@ -18,12 +23,12 @@ remains, and `Membership.was_removed` is true for id 3 forever.
 
 Invariants:
 
-- All classes here are immutable. The methods of `Membership` return a new value, which depends only
-  on their arguments, so all members compute the same one.
+- A `Membership` is immutable. The result of a change depends only on the old value and the
+  arguments, so all members compute the same one.
 - `Membership.max_id` never decreases. An id up to it that is neither a member nor reserved counts
   as removed, so no list of removed ids is needed.
 - At most `MAX_RESERVED_IDS` ids are reserved for nodes that are not members. The lowest is dropped
-  first.
+  first, and then counts as removed.
 """
 
 from __future__ import annotations

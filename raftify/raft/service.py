@@ -2,7 +2,15 @@
 
 With `Raft.propose`, the caller chooses the entry. With a `Service`, the caller sends a request, and
 the leader's program decides what to append. Replicated objects are built on it. It has no relation
-to a gRPC service. `raft/node/service/service_host.py` calls the handlers.
+to a gRPC service. A `Service` has three optional handlers:
+
+- `request` runs only on the leader. It receives the `Caller`: the name in the caller's certificate,
+  and whether it is an administrator. Without TLS, each caller counts as an administrator.
+- `start_query` answers queries instead of the state machine.
+- `stream` runs on any member, and produces a sequence of messages for a client.
+
+This module only defines the types, and checks the handlers when a `Service` is created.
+`raft/node/service/service_host.py` calls the handlers.
 """
 
 from __future__ import annotations

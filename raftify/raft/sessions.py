@@ -1,30 +1,36 @@
 """The replicated clocks and client sessions (thesis section 6.3): their entries and their state.
 
-A caller that has lost a response repeats its request, so the log can contain the request twice.
-The state machine must receive it only once. And all members must forget an unused session at the
-same log index, so they need a clock in the log. Decision 28 has the reasons for the design.
+A caller that has lost a response repeats its request, so the log can contain the request twice. The
+state machine must receive it only once. And all members must forget an unused session at the same
+log index, so they need a clock in the log. There are two clocks: the leaders' wall clock, and the
+*elapsed time* that they have measured. Decision 28 has the reasons for the design.
 
-An entry that begins with `SESSION_PREFIX` has a header before the data for the state machine. The
-caller writes the session id and the number of the request. The member that receives the entry from
-the caller writes the *owner*, which identifies the caller. The leader writes the *stamp* with its
-clocks when it appends the entry. Special session ids mark an entry that creates a session, one that
-only advances the clocks, and one that only the leader can propose.
+An entry that begins with `SESSION_PREFIX` has a header before the data for the state machine. Other
+entries reach `apply` without any check for repetitions. The caller (`client/session.py`) writes the
+session id and the number of the request. The member that receives the entry from the caller writes
+the *owner*, a hash of the caller's name and role. Without TLS, all callers have the same owner. The
+leader (`node/loop/clock.py`) writes the *stamp* with its clocks when it appends the entry. Special
+session ids mark an entry that creates a session, one that only advances the clocks, and one that
+only the leader can propose.
 
-Each member has a `SessionTable`, which reads the header before `apply`. For example, index 7 has
-request 3 of a session. The table passes the data to `apply`, and stores the result. Index 9 has
-request 3 again. The table returns the stored result, and `apply` is not called. Request 4 says that
-the caller waits for no number below 4. This *confirms* request 3, and its result is deleted.
+Each member has a `SessionTable`, which reads the header before `apply`, and passes the clocks to
+the state machine. For example, index 7 has request 3 of a session. The table passes the data to
+`apply`, and stores the result. Index 9 has request 3 again. The table returns the stored result,
+and `apply` is not called. Request 4 says that the caller waits for no number below 4. This
+*confirms* request 3, and its result is deleted.
 
-The table is stored at the beginning of a snapshot file, before the data of the state machine.
+The table is stored at the beginning of a snapshot file, before the data of the state machine. A
+session expires after about ten minutes without a request.
 
 Invariants:
 
 - `apply` receives each request of a session at most once. After its result was dropped or its
   session was removed, a repetition gets an error.
 - Whether a request is applied never depends on the content or size of a result, because results can
-  differ between members. So the limits count requests in *slots*, and large results in bytes.
-- A session is visible only to its owner. An owner that reaches a limit loses only its own oldest
-  sessions or results.
+  differ between members. So one limit counts the sessions and their unconfirmed requests, in units
+  called *slots*. Another limit counts the bytes of large results, and only drops results.
+- A session is visible only to its owner. An owner that reaches a limit loses its own oldest
+  sessions or results. If that frees too few slots, its request is rejected.
 - The clocks never go back. Sessions expire by the elapsed time, which no wall clock influences.
 """
 

@@ -1,5 +1,10 @@
 """The classes that a user implements: the replicated state machine, and its log entries.
 
+Each member has one state machine, and passes the committed proposals to its `apply`, in the same
+order. So `apply` must be deterministic. A state machine must also save and restore its state, so
+that the log can be compacted. It can optionally answer reads (`query`), and provide a checksum for
+the comparison of members (`digest`). `node/apply/` calls these methods.
+
 Each of the three base classes for a state machine extends the previous one:
 
 - `AbstractStateMachine` converts its whole state to and from one `bytes` object.
@@ -8,7 +13,9 @@ Each of the three base classes for a state machine extends the previous one:
 - `PersistentStateMachine` also keeps the state itself in files, and continues with them after a
   clean stop.
 
-`AbstractLogEntry` is optional, because a proposal can also be plain bytes.
+`encode` and `decode` of a state machine are for tools. Their defaults use `snapshot` and `restore`,
+and raise ConfigError where that cannot work. `AbstractLogEntry` is optional, because a proposal can
+also be plain bytes.
 """
 
 from __future__ import annotations

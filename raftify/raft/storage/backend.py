@@ -5,9 +5,12 @@ files, and `TailFile` the file with the last entries of the log. `LmdbEnvironmen
 `RocksEnvironment`, `LocalDirectory` and `LocalTailFile` implement them. The simulator implements
 them with a simulated disk, so that it tests the code of `LmdbStorage` without changes.
 
-The module also has the functions that all backends need for the real disk. They sync directories,
-measure the free space, convert an OSError to a StorageError, and remove the permissions of other
-users from the files.
+The module also has `StorageSpace`, which reports the used and the free space to the storage quota,
+and the functions that all backends need for the real disk. They sync directories, measure the free
+space, convert an OSError to a StorageError, and remove the permissions of other users from
+raftify's files (`restrict`). A full disk becomes StorageFull.
+
+These interfaces are internal to `RecordStorage`. The node uses `StableStorage` in `interface.py`.
 """
 
 from __future__ import annotations

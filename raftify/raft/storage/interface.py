@@ -1,7 +1,13 @@
 """The interface between a Raft node and its durable storage.
 
 `StableStorage` keeps the log, the hard state (term, vote, commit index), the membership and the
-latest snapshot of one node. To write a backend, implement it and run the conformance suite
+latest snapshot of one node. It also keeps the node's `StoreIdentity`. The node's storage thread
+makes the changes one at a time, mostly with `write`, which stores a `WriteBatch` atomically. Other
+threads read meanwhile. The docstring of the class has the rules for durability, threads and errors.
+
+This module is only the contract, with defaults for the optional methods. `log_state.py` checks the
+changes against the rules of Raft. `MemStorage`, `LmdbStorage` and `RocksDbStorage` implement the
+interface. To write another backend, implement `StableStorage` and run the conformance suite
 `raftify.testing.CrashSafeStorageSuite`.
 """
 

@@ -1,25 +1,31 @@
 """The log's metadata, and the rules for changing it. All storage backends use this module.
 
-A wrong write can break Raft permanently, for example if it replaces a committed entry or stores a
-second vote. The checks against such writes are here, so that no backend has to repeat them. The
-`plan_*` functions check a change and compute its result without modifying anything. The backend
-then only has to store the result atomically.
+The metadata is a `LogState`: the bounds of the log, the hard state, the membership and the
+description of the latest snapshot. A wrong write can break Raft permanently, for example if it
+replaces a committed entry or stores a second vote. The checks against such writes are here, so that
+no backend has to repeat them. The `plan_*` functions check a change and compute its result without
+modifying anything. The backend then only has to store the result atomically.
 
 For example, a log has the entries 1 to 9, and its commit index is 6. A new leader sends other
 entries 8 to 10. `plan_write` returns a `LogChange` that deletes the entries from 8 on and appends
 the three new ones, and whose state has the last index 10. For entries from index 6 on, it raises
 InvariantViolation, because entry 6 is committed.
 
-The other functions compute the first state of a store (`bootstrap_state`), and the state after a
-snapshot of the node, after a compaction, and after `raftify-cli recover`.
+A write can also install a snapshot from the leader. The entries after the snapshot stay only if the
+log has the snapshot's last entry. The other functions check that a store may be initialized, and
+compute its first state (`bootstrap_state`). They also compute the state after a snapshot of the
+node itself, after a compaction, and after `raftify-cli recover`.
 
 Invariants:
 
 - compacted index <= index of the latest snapshot <= commit index <= last index.
-- The log has no gap, and the terms of its entries do not decrease.
-- The commit index and the index of the latest snapshot never decrease.
-- A committed entry is never replaced, the term never decreases, and a vote does not change within
-  its term. The only exception is `plan_recovery`, which lowers the terms that an attack has raised.
+- The log has no gap, and the terms of its entries do not decrease. For speed, only the terms of the
+  first and the last entry of a write are checked.
+- The commit index and the index of the latest snapshot never decrease. A lower commit index in a
+  write is ignored, and an older snapshot raises SnapshotOutOfDate.
+- No write replaces a committed entry, decreases the term, or changes a vote that was given in this
+  term. `plan_recovery` is an exception: it normally raises the term, but lowers terms above
+  `MAX_RECOVERED_TERM`, also those of committed entries.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
 """`MemStorage`, a storage in memory for tests and temporary clusters.
 
-It checks each change with `log_state.py`, so it rejects the same changes as the storages on disk.
-Readers take no lock: each change publishes a new `_View`, and a reader uses one view for its whole
-call.
+It implements `StableStorage`, and also keeps the snapshot files in memory. All data is lost with
+the object. It checks each change with `log_state.py`, so it enforces the same rules of Raft as the
+storages on disk. It has no storage quota, and keeps no files for a restart. Readers take no lock:
+each change of the log publishes a new `_View` with the metadata and the entries, and a reader uses
+one view for its whole call.
 """
 
 from __future__ import annotations

@@ -1,17 +1,20 @@
 """RestartFiles: the files that a node leaves for its next start (decision 23).
 
-Both kinds of files are in the directory of the snapshot files:
+This module only saves, finds, checks and deletes two kinds of files. Both are in the directory of
+the snapshot files:
 
-- The stop snapshot has the state at the last clean stop. The next start restores it, and need not
-  apply the entries up to its index again. It does not replace the latest snapshot, because a
+- The stop snapshot has the state at the last clean stop. A start that restores it need not apply
+  the entries up to its index again. `node/snapshots/stop_snapshot.py` writes the data, and decides
+  whether a start uses it. The stop snapshot does not replace the latest snapshot, because a
   rollback to an earlier release may need that one.
 - The empty file `DIVERGED` records that the state of this node differed from the state on which the
-  members agreed.
+  members agreed. `node/apply/state_comparison.py` decides when it is created and deleted.
 
-The log has no descriptor of a stop snapshot, so the file name contains all metadata. For example,
+The log does not refer to a stop snapshot, so the file name contains all metadata. For example,
 `120-3-1c291ca3.stop` is the state after the entry with index 120 and term 3, and the crc32 of the
-file is 1c291ca3. If the state has a digest, its 32 hexadecimal digits follow the crc32. One rename
-therefore stores the data and the metadata atomically.
+file is 1c291ca3. If the state machine provides a digest of its state, 32 hexadecimal digits for it
+follow the crc32. One rename therefore stores the data and the metadata atomically. Earlier stop
+snapshots are deleted afterwards. The whole file is checked before the state machine reads from it.
 """
 
 from __future__ import annotations

@@ -7,12 +7,14 @@ this example, the file `b2` replaces the file `a1`:
 
 1. A `FileSink` writes `b2.<random>.tmp`. Its `finish` syncs the file and renames it to
    `b2.snapshot`.
-2. The storage calls `check`, and then commits the transaction that stores the new descriptor.
+2. The storage calls `check`, which compares the file's size and checksum with the new descriptor.
+   It then commits the transaction that stores this descriptor.
 3. `set_latest` deletes `a1.snapshot`.
 
-A crash leaves files that the log does not name. The next start deletes them (`open`). Step 2 may
-also never come, because the node can reject a received snapshot. `PendingSnapshots` deletes such a
-file after several other snapshots.
+A crash leaves files that the log does not name. The next start deletes them (`open`), unless the
+directory is a copy. `open` also checks the size of the current file. Its checksum is verified only
+when the file is read. Step 2 may also never come, because the node can reject a received snapshot.
+`PendingSnapshots` deletes such a file after more than eight other snapshots.
 
 Invariants:
 

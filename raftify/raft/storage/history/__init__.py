@@ -1,1 +1,1 @@
-"""Log data outside of a running node: the reader for tools, the archive, backup files."""
+"""Log data for operators: the reader for tools, the archive of old entries, backup files."""

@@ -11,9 +11,16 @@ A backup is the latest snapshot of a member and the entries after it. Its parts 
 The entries come first, because the member can compact them during a long transfer. An open snapshot
 file stays readable.
 
-A frame begins with its size, and the same size with all bits inverted (8 bytes each). The SHA-256
-can only be checked at the end. The second value reveals a damaged size before it is used to
-allocate memory.
+A *frame* is one protobuf message. It begins with its size, and the same size with all bits inverted
+(8 bytes each). The SHA-256 can only be checked at the end. The second value reveals a damaged size
+before it is used to allocate memory.
+
+`read_backup` checks the whole file: the order of the entries, the snapshot's checksum and the
+SHA-256. It passes the data to its callbacks on the way, so the data is verified only when it
+returns. `find_header` and `find_complete_header` are fast, and check no checksum.
+
+This module encodes the header and the frames, but writes no file. `node/snapshots/backups.py`
+produces a backup, and `node/start/restore.py` restores one.
 """
 
 from __future__ import annotations

@@ -1,18 +1,21 @@
 """The archive of compacted entries (`Config.archive_compacted_logs`).
 
-A compaction deletes entries that a user may need later, for example for an audit. So the node first
-copies them to the archive with `LogArchive`. Tools read them with `ArchiveReader`.
+A compaction deletes entries that a user may need later, for example for an audit. If the setting is
+on, the node first copies them to the archive with `LogArchive`. Tools read them with
+`ArchiveReader`, which checks the checksum of each entry.
 
-Each `append` creates one file. For example, the node archives the entries 1 to 100, and crashes
-before it compacts them. After the restart, it archives the entries 1 to 150. The second file then
-gets only the entries 101 to 150. If the files exceed their size limit, the oldest ones are deleted.
+An `append` creates one file with the entries that are not archived yet, if there are any. For
+example, the node archives the entries 1 to 100, and crashes before it compacts them. After the
+restart, it archives the entries 1 to 150. The second file then gets only the entries 101 to 150. If
+the files exceed their size limit, the oldest ones are deleted, but never the newest.
 
 Invariants:
 
 - A file gets its name when it is complete and synced, and never changes.
 - No entry is in two files. There can be gaps between files, because a node that has received a
   snapshot never had the entries that it covers.
-- All files belong to one store, which their first line names.
+- The files belong to one store (the log of one node), which their first line names. `LogArchive`
+  refuses a directory whose newest file belongs to another store.
 
 The file `FIRST-LAST.entries` contains the entries from index FIRST to LAST (with 20 digits each).
 Its numbers are little-endian:

@@ -1,21 +1,27 @@
 """`LogReader`, read-only access to a log directory for tools, also while its node is running.
 
+The reader provides the entries, the file of the latest snapshot, and the metadata, such as the hard
+state and the membership. The metadata is that of the opening or of the last `refresh`. `verify`
+checks the database, all entries and the snapshot file, and yields each problem.
+
 A tool must not disturb the node. So the reader does not lock the directory. It also reads the
 entries in many short transactions, because LMDB cannot reuse the pages that an open transaction
-sees. The entries of the tail file follow those of the database, as for the node.
+sees. The newest entries can be in the tail file (`records/tail.py`). The reader returns them after
+those of the database.
 
-With LMDB, the node can change the log between two of these transactions. For example, the reader
-has returned entry 8 with term 2, and a new leader then replaces the entries from 8 on. Before the
-reader continues, it checks that entry 8 still has term 2. The term differs, so the reader knows
-that entry 9 belongs to another history. `entries` continues with the new entry 9. `verify`, which
-checks that terms do not decrease, does not compare the terms of these two entries. If the node has
-compacted the next entry, `entries` raises Compacted, and `verify` continues at the new first index.
+With RocksDB, the reader sees the entries of the last `refresh`. With LMDB, the node can change the
+log between two of these transactions. For example, the reader has returned entry 8 with term 2, and
+a new leader then replaces the entries from 8 on. Before the reader continues, it checks that entry
+8 still has term 2. The term differs, so the reader knows that entry 9 belongs to another history.
+`entries` continues with the new entry 9. `verify`, which checks that terms do not decrease, does
+not compare the terms of these two entries. If the node has compacted the next entry, `entries`
+raises Compacted, and `verify` continues at the new first index.
 
 Invariants:
 
 - The reader changes no data in the directory. It only registers in LMDB's table of readers.
 - No transaction is open while the caller's code runs.
-- An iteration returns consecutive indices, and only entries whose checksums are valid.
+- `entries` returns consecutive indices, and only entries whose checksums are valid.
 """
 
 from __future__ import annotations

@@ -1,15 +1,21 @@
 """`LmdbEnvironment`, an LMDB file that is opened with safe settings.
 
-Each commit is synced completely, and the errors of LMDB become StorageErrors that say what to do.
+It implements `Environment` of `backend.py`: read and write transactions on the databases `log` and
+`meta`, and the measurement of their space. It does not interpret their contents, and does not check
+the file (see `pages.py`). Each commit is synced completely, and the errors of LMDB become
+StorageErrors that say what to do.
 
-LMDB limits its file to the map size, and copies each page that it changes. So even a deletion needs
-free pages, and a full log could never be compacted. `reserved_space` therefore raises the map size
-for the duration of a block. For example, a log has filled its map of 1 GiB. The compaction runs
-with 16 MiB more. Afterwards the configured size applies again, or the used size if it is larger.
+LMDB limits its file to the *map size* (`Config.lmdb_map_size`). A write beyond it raises
+StorageFull. LMDB also copies each page that it changes. So even a deletion needs free pages, and a
+full log could never be compacted. If less than 16 MiB are left, `with reserved_space()` therefore
+raises the map size until the end of the `with` statement. For example, a log has filled its map of
+1 GiB. The compaction runs with 16 MiB more. Afterwards the configured size applies again, or the
+used size if it is larger.
 
 Invariants:
 
-- A file is open at most once in a process (see `_open_files`).
+- A file is open at most once in a process (see `_open_files`). A second attempt raises
+  StorageLocked.
 - The map is not resized or closed during a read transaction. `_map_lock` ensures this, and so
   allows only one read transaction at a time. A write transaction does not take this lock.
 """

@@ -3,17 +3,18 @@
 LMDB has no checksums and trusts its file. If a page is missing, the process ends with SIGBUS. A
 flipped bit in a page header can make LMDB read or write any other page. `lmdb.verify` finds such
 damage without using LMDB, so that the caller gets StorageCorrupted instead of a crash.
+`check_pages` runs it when a node or a tool opens the log. It repairs nothing.
 
-This module corrects `lmdb.verify` in both directions. `_damage_in` ignores the problems that it
-reports for valid files. `check_file_ends` finds two kinds of damage that it accepts:
+`lmdb.verify` reports some problems for valid files, which `_damage_in` ignores. It also accepts two
+kinds of damage, which `check_file_ends` finds:
 
 - Pages 0 and 1 do not match. These meta pages describe the last two transactions, and LMDB uses the
   newer one. For example, they have the transaction numbers 40 and 41, and a flipped bit changes 41
   to 9. LMDB would continue with transaction 40, and the node could lose a vote.
 - The file ends within a record that has several pages.
 
-On 32-bit machines, nothing is checked. The records in the pages have separate checksums
-(`records/format.py`).
+On 32-bit machines, nothing is checked. This module checks the structure of the file, not the keys
+and values in it. These have separate checksums (`records/format.py`).
 """
 
 from __future__ import annotations

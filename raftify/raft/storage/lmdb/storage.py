@@ -1,4 +1,15 @@
-"""`LmdbStorage`, the default storage backend, and `LmdbView`, which reads its log."""
+"""`LmdbStorage`, the default storage backend, and `LmdbView`, which reads its log.
+
+`RecordStorage` (`records/store.py`) implements the reads and writes. This module only opens the
+file `log.mdb` for it, and enables the tail file for appends (`records/tail.py`). It checks the
+pages of the file before LMDB uses them (`pages.py`). A missing file is created under a temporary
+name and then renamed, so a crash leaves no incomplete log. That is refused if the directory has the
+remains of another log.
+
+`LmdbView` opens the file read-only for `LogReader`, usually in another process than the node. It
+registers in LMDB's table of readers, so that the node does not reuse the pages that it reads.
+Without write permission for this table, it opens the log only if no node has it open.
+"""
 
 from __future__ import annotations
 

@@ -2,9 +2,11 @@
 
 A node that starts with an empty or old log has forgotten its votes. Mistakes with directories
 easily cause that: two nodes get the same path, a file is deleted, or a restore is interrupted. This
-module turns such mistakes into errors. `LogDirectory.open` locks the directory, opens the database,
-and checks the log, its tail file and its origin. `FileIdentity` lets a running node notice that its
-files were deleted or replaced. `LocalTailFile` does the I/O of the tail file.
+module detects such mistakes where they leave a trace. `LogDirectory.open` locks the directory,
+opens the database, and checks the log and its tail file. A copied directory is no error here:
+`open` sets `was_copied`, and the start of the node decides. `restored_directory` moves a restored
+log into an empty directory. `FileIdentity` lets a running node notice that its files were deleted
+or replaced. `LocalTailFile` does the I/O of the tail file.
 
 A log directory contains:
 
@@ -19,8 +21,9 @@ A log directory contains:
     restore.new/    the log that `raftify-cli restore` is writing
     restore.moving/ that log when it is complete, while its files are moved to their place
 
-The directory can be a mount point, so it is never renamed as a whole. Its files are moved one by
-one, in an order that is safe after a crash. For example, node 2 finds that its log is a copy.
+To *set aside* a log means to move it to a subdirectory, so that the node starts with a new one. The
+directory can be a mount point, so it is never renamed as a whole. Its files are moved one by one,
+in an order that is safe after a crash. For example, node 2 finds that its log is a copy.
 `set_aside_log` moves `log.mdb` to `old-1/`, and then the tail file and the snapshots. After a crash
 in between, the next start moves the remaining files before it creates a new log. `take_back_log` is
 the reverse, for `raftify-cli recover`.

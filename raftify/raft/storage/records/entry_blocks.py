@@ -11,7 +11,12 @@ example, the blocks 1, 4 and 9 contain the entries 1 to 3, 4 to 8, and 9 to 10:
 - After a compaction up to index 6, `delete_compacted` deletes only block 1. Block 4 stays as it is,
   because its entries 7 and 8 are still needed.
 
-All functions work within a transaction of the caller.
+A corrupted, stale or missing block raises StorageCorrupted if it prevents the check of the first
+block of a read. Otherwise `read_blocks` returns the blocks that it could check before the damage.
+It also stops at its limit of bytes, so the caller must be prepared to call it again.
+
+All functions work within a transaction of the caller. They do not check the rules of Raft (see
+`log_state.py`), and do not write the record `state` (see `metadata.py`).
 
 Invariants:
 

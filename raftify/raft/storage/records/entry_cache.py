@@ -1,19 +1,25 @@
 """`EntryCache`: the last entries of a log in memory.
 
 Most reads need only recent entries: the leader sends them to the followers, and the applier applies
-them. The cache returns them without a transaction and without decoding.
+them. The cache returns them without a transaction and without decoding. It begins empty, and only
+appends fill it. `store.py` reads older entries from the database. The cache has a limit for its
+estimated memory, and one of 16,384 entries. Above a limit, it drops the oldest entries until a
+quarter of the limit is free.
 
 Readers on other threads use a cache without a lock while the storage thread adds entries. So a
 cache only grows at its end, and each removal creates a new cache. For example, a reader has a cache
 with the entries 5 to 9. The storage thread appends entry 10 to the same object, which the reader
 ignores. If the cache now exceeds its limit, `extended` returns a new cache, for example with the
-entries 7 to 10. The reader still finds entry 5 in the old one.
+entries 7 to 10. The reader still finds entry 5 in the old one. If a new leader replaces the last
+entries, `without_from` also returns a new cache.
 
 Invariants:
 
 - The entries are consecutive. Those of the newest cache end with the last entry of the log.
 - An entry in a cache is never replaced or removed.
-- A reader uses no entry after the `last_index` of its view (`store.py`).
+- The cache does not know the bounds of the log, and can still have compacted entries. So a reader
+  checks each index against the state that it has taken together with the cache (`_View` in
+  `store.py`).
 """
 
 from __future__ import annotations

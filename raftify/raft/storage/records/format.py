@@ -1,7 +1,9 @@
 """The byte format of the records in a log directory.
 
-LMDB and RocksDB store the same records. There are two databases, `log` and `meta`. Numbers are
-unsigned and little-endian unless stated otherwise.
+A record is a key with its value. This module encodes and decodes records, and checks their own
+checksums. `entry_blocks.py` and `metadata.py` read and write them, and detect stale ones. LMDB and
+RocksDB store the same records. There are two databases, `log` and `meta`. Numbers are unsigned and
+little-endian unless stated otherwise.
 
 `log` contains the entries. Each record is a block of consecutive entries:
 
@@ -31,7 +33,7 @@ The reason is that py-lmdb releases the GIL in every call, and must wait to get 
                     1 byte: 1 if the file `log.tail` is in use (see `tail.py`)
 
 A disk that has lost a write returns a stale record: the earlier version, whose own checksum is
-valid. Therefore each record's checksum is also stored in another record (decision 14):
+valid. Therefore the records are also checked against each other (decision 14):
 
 - A block's checksum is in the next block, and that of the last block is in `state`.
 - `state` has the sum of the checksums of all other records in `meta` except `format`.

@@ -1,13 +1,19 @@
 """Read and write the records in the database `meta`, and check a store when it is opened.
 
-`format.py` describes the records. The record `state` has the checksums of the other records and the
-number of its transaction, so that a stale record is detected. Each write transaction must keep it
-up to date. For example, a transaction that stores the identity calls `put_record`, which returns
-the new sum of the checksums. It then passes this sum to `put_state`.
+These records have all data of the database except the entries: for example the identity, the hard
+state, the membership and the description of the snapshot. `format.py` describes their bytes.
 
-`read_contents` does the reverse when a store is opened. It checks the format version, each record
-of `meta`, the number of blocks, the bounds of the log and its last block. The other blocks are
-checked when they are read (`entry_blocks.py`).
+A disk that has lost a write returns a *stale* record: an earlier version with a valid checksum. To
+detect this, the record `state` has the sum of the checksums of the other records (except `format`),
+and the number of its transaction. Each write transaction must keep it up to date. For example, a
+transaction that stores the identity calls `put_record`, which returns the new sum of the checksums.
+It then passes this sum to `put_state`. `put_state` also writes the membership and the snapshot if
+they have changed, and keeps the format version equal to the membership's feature level.
+
+`read_contents` reads the records when a node or a tool opens the store. It checks the format
+version, each record of `meta`, the number of blocks, the bounds of the log and its last block of
+entries. It raises StorageCorrupted for damage, and StorageError for a format that this release does
+not support. The other blocks are checked when they are read (`entry_blocks.py`).
 
 All functions except `put_format` work within a transaction of the caller.
 

@@ -3,14 +3,16 @@
 A node must not continue with an old copy of its log, because the votes and entries that it has
 acknowledged after the copy are missing. All checksums in a copy are valid. But a copied file gets a
 new inode number and birth time. So the log stores both values of the small file `ORIGIN`, and
-`is_copy` compares them with the file at each start.
+`is_copy` compares them with the file at each start. A directory whose `ORIGIN` is missing also
+counts as a copy, but one with an uninitialized log never does. This module only detects a copy.
+`node/start/open_store.py` decides what happens then.
 
-That alone would miss `cp -r backup/. data/`, because an overwritten file keeps both values. So each
-start also replaces the file (`replace_origin`). For example, a backup is made of a stopped node
-whose log names file A. The next start replaces A by file B. If the backup is then copied over the
-directory, the log names A again, but the file still has the inode and the birth time of B. Each
-file also contains a random token, because a new file can get the inode number of a deleted one, and
-some file systems have no birth times.
+The comparison alone would miss `cp -r backup/. data/`, because an overwritten file keeps both
+values. So a start also replaces the file (`replace_origin`), unless the disk is full. For example,
+a backup is made of a stopped node whose log names file A. The next start replaces A by file B. If
+the backup is then copied over the directory, the log names A again, but the file still has the
+inode and the birth time of B. Each file also contains a random token, because a new file can get
+the inode number of a deleted one, and some file systems have no birth times.
 
 Not detected are a copy of a whole volume or virtual machine, which keeps both values, and a backup
 of the running node that overwrites the files before the next start.

@@ -8,18 +8,23 @@ must neither wait for the write nor see a part of it. So readers use a `_View`: 
 log and a cache of its last entries. Each change has three steps. A function of `log_state.py`
 checks it, the storage writes and syncs it, and then a new view replaces the old one.
 
-A write takes one of two paths. With LMDB, a plain append goes to the tail file (`tail.py`) if it
-fits there, and needs one flush instead of two. Each other change is one transaction (`_commit`),
-which also moves the entries of the tail file into the database. The start and `close` move them,
-too. A compaction hides its entries at once, but deletes only some of their blocks unless space is
-short. Later transactions delete the remaining blocks in small steps, so that no append waits long.
+A write takes one of two paths. A *plain append* only adds entries, and perhaps raises the commit
+index. With LMDB, it goes to the tail file (`tail.py`) if it fits there and into the cache, and
+needs one flush instead of two. Each other change is one transaction (`_commit`), which also moves
+the entries of the tail file into the database. The start and `close` move them, too. A compaction
+hides its entries at once, but deletes only some of their blocks (the records with entries) unless
+space is short. The transactions of later writes delete the remaining blocks in small steps, so that
+no append waits long.
 
 Entries that are older than the cache are read from the database, which can be newer than the
 reader's view. For example, a reader has a view with the entries 1 to 9, and a write then replaces
 the entries from 8 on. The new view has a higher `generation`. The reader notices this before it
 reads from the database, and begins again with the new view.
 
-The class also stores the snapshots (`snapshot_files.py`), and implements `raftify-cli recover`.
+The class also stores the node's identity and the snapshots (`snapshot_files.py`), and implements
+`raftify-cli recover`. Snapshots and compactions may exceed LMDB's size limit a little, so that a
+full log can be compacted. So may some writes (`_may_exceed_limit`). `directory.py` locks and checks
+the directory before this class uses it.
 
 Invariants:
 

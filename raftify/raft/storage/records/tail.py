@@ -2,8 +2,12 @@
 
 An LMDB transaction needs two flushes, which are the main cost of a write. So a plain append, which
 changes no term, vote, membership or snapshot and replaces no entry, becomes a numbered tail record
-in this file. The next transaction stores the entries of these records in the database. It also
-stores the mark (`TailMark`): the number of the last tail record that the database now contains.
+in this file. If the record would exceed 64 KiB or the file is full, `store.py` uses a transaction
+instead.
+
+The next transaction stores the entries of all tail records in the database. It also stores the mark
+(`TailMark`): the number of the last tail record that the database now contains, and whether the
+file is in use. A clean stop moves all entries to the database, and removes the file.
 
 For example, the database ends at index 20, and its mark is 5. The tail records 6 and 7 add the
 entries 21 to 23. After a crash, `read_tail` continues the log with the records above the mark.
@@ -13,8 +17,8 @@ size, so later records overwrite the old ones, from the beginning of the file.
 An invalid last record could be a torn write, which must be dropped, or an acknowledged write on a
 damaged disk, which must not be lost. So each record is written to both halves of the file before
 the flush. One damaged area leaves a valid copy. A last record without a valid copy therefore counts
-as a torn write. `read_tail` raises StorageCorrupted for a missing record before a valid one, and
-for a file or a database that is older than the other.
+as a torn write. `read_tail` raises StorageCorrupted for a missing record before a valid one, for a
+missing file that is in use, and for a file or a database that is older than the other.
 
 Invariants:
 

@@ -1,7 +1,13 @@
 """`LogView`: how `LogReader` opens a log that a running node may be writing to.
 
+`LogView` is an abstract class for an open, read-only database. `LmdbView` and `RocksView` implement
+it. It has no relation to the `_View` of `store.py`.
+
 The reader does not lock the log directory, so the node in another process can change the files
 between two reads. `retry_on_concurrent_write` repeats a read that may have failed for this reason.
+It makes up to 100 attempts while the read raises `ConcurrentWrite`, and then raises StorageError. A
+mix of old and new data can also look like corruption, so it raises StorageCorrupted only after
+three attempts have found corruption.
 """
 
 from __future__ import annotations

@@ -15,10 +15,14 @@ RocksDB shows a batch to new iterators before the sync. For example, transaction
 reader begins during its sync. The reader gets `_before_write`, an iterator that was created before
 the write, and so it sees transaction 7.
 
+The module also measures the space, and converts the errors of RocksDB to StorageErrors. Unlike
+LMDB, RocksDB has no size limit.
+
 Invariants:
 
 - A read transaction sees only synced transactions.
-- After a failed commit, all writes fail, and readers see the state before that commit.
+- After a failed commit, all writes of this object fail, and readers see the state before that
+  commit. The commit may still be on the disk, and then appears when the database is opened again.
 - Only one read transaction is open at a time, because readers can share `_before_write`.
 """
 

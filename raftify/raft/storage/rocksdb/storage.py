@@ -1,4 +1,14 @@
-"""`RocksDbStorage`, and `RocksView`, which reads its log while the node is running."""
+"""`RocksDbStorage`, and `RocksView`, which reads its log while the node is running.
+
+`RecordStorage` (`records/store.py`) implements the reads and writes, and `environment.py` adapts
+RocksDB to it. This module only opens the directory `log.rocksdb`. A missing database is created
+under a temporary name and then renamed, unless the log directory has the remains of another log.
+This backend uses no tail file: each write is one synced batch of RocksDB.
+
+`RocksView` serves `LogReader`, and must write nothing to the log directory. So it opens a temporary
+directory with links to the database's files, or with copies if links are not allowed. It tries
+again if the node has replaced files meanwhile. It sees later writes only after `refresh`.
+"""
 
 from __future__ import annotations
 
