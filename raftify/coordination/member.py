@@ -1,17 +1,19 @@
 """A member of the coordination service: its node and its background tasks.
 
 `EmbeddedMember` opens the Raft node of `serve`. `run_member` adds the parts that the state machine
-cannot provide itself: the `WatchHub`, the handler for changes of the limits, and the expiry of
-leases.
+cannot provide itself: the `WatchHub`, which ends when the node stops, the handler for changes of
+the limits (`settings.py`), and the expiry of leases. `start.py` combines both with the etcd API.
 
 The store must be deterministic, so it has no timer. Its clock advances only with log entries, in
 which the leader writes the time that it has measured. So the leader proposes the command `expire`
-at the next deadline of a lease or a delayed item.
+at the next deadline of a lease or of a delayed item in a queue. The command itself ends the due
+leases, and makes the due items available.
 
 The leader also proposes `expire` every 0.5 s while any deadline exists, because the time since its
 last entry is lost when it fails. Example: a lease of 10 s is granted, and the leader fails after
 8 s. The new leader finds at most about 2.5 s remaining, not 10 s. So a lease can end late, but
-never early, and repeated elections cannot keep it alive.
+never early. A change of the leader delays its end by the time without a leader and by about 0.5 s,
+not by a whole TTL.
 
 Without a deadline, the leader proposes `expire` only once, after its election. It then checks its
 own store every 0.5 s, and writes nothing.

@@ -1,4 +1,14 @@
-"""SettingsService: lets an administrator change the replicated limits."""
+"""SettingsService: lets an administrator change the replicated limits.
+
+The limits are the quota for the data and the size of the history (`store/quota.py`). Only an
+administrator may change them. But any client can propose a command, and the state machine does not
+know its role. So the change is not an ordinary command. The leader receives it as a request, checks
+its format and the caller's role, and appends an entry that no client can propose. That entry may
+use the storage reserve. `KeyValueStore.set_limit` checks and stores the value.
+
+The coordination service has no other requests. So any other request gets UnsupportedCommand, with
+the hint that the caller has the address of the wrong cluster.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +25,7 @@ _OTHER_PROGRAM: Final = "this node runs the coordination service: check the addr
 
 
 class SettingsService:
-    """Handles the requests in `protocol.SETTINGS`, as the `request` of the node's `Service`.
-
-    Only an administrator may change a limit. But any client can propose a command, and the state
-    machine does not know its role. So the change is not an ordinary command. The leader receives it
-    as a request, checks the role, and appends an entry that no client can propose.
-    """
+    """Handles the requests in `protocol.SETTINGS`, as the `request` of the node's `Service`."""
 
     def __init__(self, raft: Raft[CoordinationMachine]) -> None:
         self._raft = raft

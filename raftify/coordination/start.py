@@ -1,8 +1,12 @@
 """`connect` and `serve`: use the coordination service as a client, or as one of its members.
 
-Both return a `Cluster`, and differ only in its `Backend`. With `connect`, calls and watches go to
-the members over the network. With `serve`, they go to the node in this process, which also serves
-other clients and the etcd API.
+Both return a `Cluster`, and differ in its `Backend`: the function that opens the source of its
+calls and watches. With `connect`, calls and watches go to the members over the network. With
+`serve`, they go to the node in this process, which also serves other clients and the etcd API.
+
+The two functions only check their arguments and prepare the backend. The `with` block of the
+`Cluster` starts and stops the node (`member.py`), or closes the client at its end. A client
+connects at its first call.
 """
 
 from __future__ import annotations

@@ -1,24 +1,30 @@
 """One call of an etcd client with its limits and errors, and the batches of concurrent writes.
 
-Each handler gets an `EtcdCall`. It decodes requests, checks that the caller may write, and builds
-the headers of responses. `etcd_error` converts our errors to the statuses and texts of etcd,
-because clients decide by them whether to retry.
+Each handler gets an `EtcdCall`. It decodes requests, limits the size of messages, and builds the
+headers of responses. A handler that writes gets its access to the store from it, which is refused
+for a read-only client. `EtcdMember` has the objects that all calls share. `etcd_error` converts our
+errors to the statuses and texts of etcd, because clients decide by them whether to retry.
 
 Two mechanisms keep a member fast while it serves many calls on one event loop.
 
 The size of a read is unknown before it runs, and a large read must not delay the small ones. So
-`EtcdCall.read` makes up to three attempts, and each stops when the result exceeds its limit:
+`EtcdCall.read`, which serves the reads of keys and leases, makes up to three attempts, and each
+stops when the result exceeds its limit:
 
 1. 64 KiB and 1,000 examined keys or events. It runs at once, without a pause.
 2. `Config.max_grpc_message_bytes`. Two such reads run at a time, with pauses.
-3. `Config.max_response_bytes`. The node holds one such response at a time, built with pauses.
+3. The larger of that limit and `Config.max_response_bytes`. The node holds one such response at a
+   time, built with pauses. A larger result fails with ResultTooLarge.
 
-For example, a range of 1 MiB fails the first attempt, and succeeds in the second. Only the first
-attempt asks the leader. The later attempts read the same member, whose state is then at least as
-new, so the read is still linearizable. See decision 45.
+For example, a range of 1 MiB fails the first attempt, and succeeds in the second. The first attempt
+asks the leader, unless the client accepts stale data. The later attempts read the same member,
+whose state is then at least as new, so the read is still linearizable. See decision 45.
 
 Each write arrives as a separate call, and would get a separate round of Raft. So `WriteBatcher`
-holds new writes while others are running, and then starts them together.
+holds new writes for up to about 40 ms while others are running, and then starts them together. They
+remain separate log entries. The batcher applies to puts, deletions, transactions, and the grant and
+revocation of leases. It can also hold them for a second, so that late renewals of leases catch up
+(see `kv.py`).
 
 Invariants:
 

@@ -1,9 +1,11 @@
 """The gRPC services Lock and Election of etcd.
 
 They use the same keys as the package `concurrency` of etcd's Go client, and as `Cluster.lock`, so
-all three exclude each other. Each contender has the key NAME/LEASE, with the id of its lease in
-hex. The key with the lowest `create_revision` below NAME/ holds the lock. An election is a lock
-whose key has a value.
+all three exclude each other. Each *contender*, a holder or a waiter, has the key NAME/LEASE, with
+the id of its lease in hex. A request without a lease gets one of 60 s, which the member does not
+renew. The key with the lowest `create_revision` among all keys that begin with NAME/ holds the
+lock. An election is a lock whose key has a value, and its holder is the election's leader, not that
+of Raft.
 
 A Lock or Campaign call responds only when its key is the oldest. Example: three keys were created
 at the revisions 7, 8 and 9. The call of key 9 watches key 8 and its own key. After each change, it
@@ -12,11 +14,16 @@ reads again. It responds when no older key exists, and fails if its own key was 
 A client can repeat a call with the same lease, for example after a lost connection. The second call
 writes the same key, which keeps its position.
 
+Unlock and Resign delete the key, and Proclaim changes its value. Resign and Proclaim check only
+that the caller's key still exists, not that it is the oldest. Leader returns the oldest key, and
+Observe sends each new leader or value.
+
 Invariants:
 
 - A call that fails or is cancelled deletes its key, so that the key does not block the later
   contenders. If the deletion fails, the key stays until its lease ends.
-- This deletion never takes the lock from another call with the same lease.
+- The call keeps the key instead if an earlier call with the same lease holds the lock with it, or
+  if a later call has written it again.
 """
 
 from __future__ import annotations

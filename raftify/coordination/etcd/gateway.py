@@ -1,13 +1,17 @@
 """The JSON gateway: the etcd API over HTTP/1.1, for clients without gRPC, such as Patroni.
 
 The gateway has no handlers for the methods of etcd. `_HttpCall` makes an HTTP request look like a
-gRPC call, and the node's `GrpcRouter` runs it. So both ports have the same roles and limits.
+gRPC call, and the node's `GrpcRouter` runs it. So the checks of roles and the limits of gRPC calls
+also apply here. `server.py` opens the port, and `json_mapping.py` converts the messages.
 
 Example: `POST /v3/kv/range` with the body `{"key": "YQ=="}` becomes a RangeRequest for the key "a",
 and its response is converted back to JSON. A stream also has only one request, in the body. Each of
 its responses is a line `{"result": ...}` of a chunked body. An error becomes an HTTP status, or a
-last line `{"error": ...}` if the body has begun. The gateway answers `/version` and `/health`
-itself, and refuses requests from web pages.
+last line `{"error": ...}` if the body has begun.
+
+The gateway answers `/version` and `/health` itself. A member is healthy if the leader confirms a
+read for it, so followers pass, too. Requests with the header `Origin` are refused, because a
+browser has sent them for a web page.
 
 The conversion to JSON is slow, and runs on the event loop. So a response above 64 KiB is converted
 in steps of 2 ms. One lock covers each step and an equally long pause after it. All large

@@ -1,12 +1,13 @@
 """Converts between encoded protobuf messages and their standard JSON form.
 
 protobuf's `json_format` does the conversion. This module adds two things. `from_json` checks a
-request more strictly, because any client can send it. `json_parts` converts a large response in
+request more strictly, because any client can send it: it limits the number of values, and rejects
+invalid base64. It drops unknown fields without an error. `json_parts` converts a large response in
 small parts, so that the gateway can pause between them.
 
-For this, `json_parts` splits the encoded message into its fields, without decoding them. For
-example, a RangeResponse with 50,000 keys has 50,000 fields `kvs`. Each is converted separately, and
-the function writes the names, brackets and commas between them.
+For this, `json_parts` splits an encoded message of more than 4 KiB into its fields, without
+decoding them. For example, a RangeResponse with 50,000 keys has 50,000 fields `kvs`. Each is
+converted separately, and the function writes the names, brackets and commas between them.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """The gRPC services KV and Lease of etcd.
 
 Most handlers convert their request to an operation of the store, run it as one command or one read,
-and convert the result. A transaction without writes is a read, and needs no log entry.
+and convert the result. A transaction without a write in either branch is a read, and needs no log
+entry. `call.py` limits the reads and batches the writes. As in etcd, a lease has a TTL of at least
+2 s, and the renewal of an unknown lease returns the TTL 0 instead of an error.
 
 `keep_alive` is more complex. Each renewal is a log entry, and one stream can carry thousands of
 leases. The Go client repeats each unanswered request twice per second. If the member answered every
@@ -13,9 +15,9 @@ While 16 or more of its leases wait, it has a *backlog*, and these rules apply:
   repeats all requests. The member still renews each lease once, and sends 1,000 responses.
 - Before each batch, the stream reads the requests that have arrived, for at most 0.5 s. So the
   repetitions are dropped while their leases still wait.
-- A dropped request makes the member hold the other writes of etcd clients for up to a second. A
-  stream receives only one request in each iteration of the event loop, and these writes would make
-  the iterations slow.
+- A dropped request makes the member hold the puts, deletions and other batched writes of all etcd
+  clients for up to a second (`WriteBatcher.throttle`). A stream receives only one request in each
+  iteration of the event loop, and these writes would make the iterations slow.
 """
 
 from __future__ import annotations

@@ -1,4 +1,18 @@
-"""The table of all methods of the etcd API, and its gRPC services Cluster and Maintenance."""
+"""The table of the supported etcd methods, and the gRPC services Cluster and Maintenance.
+
+`METHODS` has the gRPC path, the URL at the JSON gateway, the handler and the message types of each
+method. `server.py` and `gateway.py` serve this table. Most handlers are in `kv.py`, `watch.py` and
+`election.py`. `UNSUPPORTED` has the error for the other methods of Auth, Cluster and Maintenance,
+which usually names the replacement in `raftify-cli`.
+
+Four handlers are here, and none of them changes anything:
+
+- MemberList returns the members of Raft. A caller of the gateway gets the addresses of the gateways
+  as their client URLs.
+- Status describes this member, without asking the leader.
+- Alarm reports no alarms, and refuses to activate one.
+- Defragment does nothing, and succeeds.
+"""
 
 from __future__ import annotations
 

@@ -1,10 +1,13 @@
-"""Encodes the responses that can be large, in steps.
+"""Converts the store's results to etcd's responses, and encodes the large ones in steps.
 
 Building one protobuf message with 50,000 keys would block the event loop, and would copy all keys
 once more. But the concatenation of two encoded messages is a valid message, with the repeated
-fields of both. So a `write_*` function first writes a message with the header to a buffer. Each
-further step appends a message with a part of the items. For example, a range of 1,000 small keys
-becomes a header and about four messages of keys. The client decodes them as one response.
+fields of both. So a `write_*` function is a generator (`Steps`), and its caller can pause at each
+`yield`. It first writes a message with the header to a buffer. Each further step appends a message
+with a part of the items. For example, a range of 1,000 small keys becomes a header and about four
+messages of keys. The client decodes them as one response. Only the keys of ranges and leases, and
+the list of all leases, are split in this way. The result of a put or a deletion is built at once,
+also with its previous values.
 
 The results of a transaction are nested messages, which need their length before their content.
 `_field` reserves space for this length, and fills it in afterwards.

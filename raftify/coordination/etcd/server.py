@@ -2,12 +2,12 @@
 
 It adds the methods of `methods.py` to the node's client port, and opens the JSON gateway if there
 is one. For each call, it decodes the request, runs the handler, and converts an error to etcd's
-status. It also runs two tasks:
+status. An unsupported method gets the error in `UNSUPPORTED`. `serve_etcd` also runs two tasks:
 
 - `_publish` stores the address of this member's gateway in the replicated state, for MemberList.
-- `_monitor_leader` serves the metadata `hasleader`, with which a client asks to fail if its member
-  has no leader. Such a unary call fails at once. Such a stream ends only if there is no leader for
-  `Config.request_timeout`, so it survives a normal election.
+- `_monitor_leader` ends the streams that have the metadata `hasleader`, if this member knows no
+  leader for `Config.request_timeout`. So they survive a normal election. A unary call with this
+  metadata does not wait: it fails at once if the member knows no leader.
 """
 
 from __future__ import annotations

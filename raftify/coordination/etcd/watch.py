@@ -1,20 +1,24 @@
 """The gRPC service Watch of etcd.
 
-One stream carries many watches, which the client creates and cancels with requests. Each watch has
-a task that takes pages of events from the `WatchHub`, and sends them. If the client does not read,
-these tasks wait. Their watches fall behind in the hub, and later read the history. A watch whose
-events were compacted is cancelled with `compact_revision`.
+One stream carries many watches, which the client creates and cancels with requests. The number of
+watches is limited for each stream and for the node. A refused watch does not end its stream. Each
+watch has a task that takes events from the member's `WatchHub` (`store/watches.py`), applies the
+client's filters, and sends them. If the client does not read, these tasks wait. Their watches fall
+behind in the hub, and later read the history. A watch whose events were compacted is cancelled with
+`compact_revision`. A watch is also cancelled if a response would be too large for a message. With
+the option `fragment`, large responses are split instead.
 
 After a lost connection, a client resumes each watch after the last revision that it has received.
 This can also be the revision of a *progress response*, which has no events. The client asks for one
 with a progress request, for all watches of the stream. A watch with `progress_notify` gets one
-every 5 s. So a wrong revision in such a response would lose or repeat events.
+every 5 s while it has no unsent events. A wrong revision in such a response would lose or repeat
+events.
 
 Example: the member is at revision 50, and a watch has sent its events only up to 40. A progress
-response with 50 would make the client skip 41 to 50 after a reconnect. So the response waits until
-the watch has caught up. It also waits if the client has come from another member and resumes at 60,
-because the client would go back to 51. It does not wait for a watch that starts at a revision which
-the whole cluster has not reached.
+response with 50 would make the client skip 41 to 50 after a reconnect. So the response to a
+progress request waits until all watches have caught up. It also waits if the client has come from
+another member and resumes at 60, because the client would go back to 51. It does not wait for a
+watch that starts at a revision which the whole cluster has not reached.
 
 Invariants:
 

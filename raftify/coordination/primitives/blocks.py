@@ -1,10 +1,15 @@
 """LeaseManager: the context manager of locks and jobs. Each `with` block owns one lease.
 
-A background task renews a lease until its block ends, so that end must never be missed or mistaken.
-There are two problems. Threads and tasks can share one `Lock`, and Python does not tell `__exit__`
-which block ends. The current thread is no answer, because a block can end in another thread or
-task. Also, a signal can raise an exception in `__exit__` before its first line. The lease would
-then be renewed forever.
+A *block* is one execution of a `with` statement, and a *manager* is its `LeaseManager`: a `Lock`,
+or the result of `Queue.take`. The manager acquires a lease when the block begins. At the end, it
+releases the lease, and reports whether the block was done, has failed or was stopped. The
+subclasses in `locks.py` and `queues.py` acquire the lease and check the release.
+
+A background task (`leases.py`) renews a lease until its block ends, so that end must never be
+missed or mistaken. There are two problems. Threads and tasks can share one `Lock`, and Python does
+not tell `__exit__` which block ends. The current thread is no answer, because a block can end in
+another thread or task. Also, a signal can raise an exception in `__exit__` before its first line.
+The lease would then be renewed forever.
 
 One fact solves both problems: a `with` statement and an `ExitStack` look up `__exit__` directly
 before they call `__enter__`, and keep the result until the block ends. So each lookup returns a new
@@ -12,9 +17,9 @@ function for a new `Block`. This function is the *owner* of the block, and the l
 while the owner exists. `__aexit__` works in the same way. See decision 44.
 
 Example: a thread runs `with lock:`. The lookup creates block 1 and its function. `__enter__` finds
-block 1 in `_LOOKUP`, and acquires a lease for it. At the end, the function releases this lease. If
-a KeyboardInterrupt prevents the release, Python still frees the function. The next renewal sees
-that the block has no owner, and lets the lease expire.
+block 1 in the thread-local `_LOOKUP`, and acquires a lease for it. At the end, the function
+releases this lease. If a KeyboardInterrupt prevents the release, Python still frees the function.
+The next renewal sees that the block has no owner, and lets the lease expire.
 
 A *direct* call of `__enter__` has no such lookup. The manager itself then owns the block, and a
 direct call of `__exit__` ends it.
@@ -23,9 +28,10 @@ Invariants:
 
 - The end of a block releases only the lease of this block. A forked process releases no lease of
   its parent.
-- A block that was entered directly is the only open block of its manager.
-- A thread or task that enters a manager again inside its block gets ConfigError. It would otherwise
-  wait for itself.
+- A block that was entered directly is the only open block of its manager. Any other attempt to
+  enter raises ConfigError.
+- A thread or task that enters the same manager again inside its block, in the same context of
+  `contextvars`, gets ConfigError. It would otherwise wait for itself.
 """
 
 from __future__ import annotations

@@ -1,4 +1,14 @@
-"""Cluster: creates the locks, elections, maps and queues of the coordination service."""
+"""Cluster: creates the locks, elections, maps and queues of the coordination service.
+
+`connect` and `serve` (`start.py`) return a `Cluster`. Its `with` block opens one `Connection` to a
+client or to a member in this process, and all its primitives share this connection. At the end of
+the block, the leases that are still held count as lost. A `Cluster` can have only one block at a
+time.
+
+`lock`, `election`, `map` and `queue` only check their arguments and return an object. They send
+nothing. `locks.py`, `maps.py` and `queues.py` implement these objects. `raft` and `monitor` give
+access to the member of `serve`, and raise ConfigError for the result of `connect`.
+"""
 
 from __future__ import annotations
 

@@ -6,13 +6,17 @@ adds the rules that all primitives need when a call is cancelled or fails.
 
 - A request for a lock or an item creates a lease, whose id is only in the response. Example: a task
   is cancelled while `request_lock` runs. Other clients would then wait for the TTL of a lease that
-  has no holder. So `acquire` gives each request a random name. A background task waits for the end
-  of the call, and withdraws the request by this name.
-- If a release fails with a temporary error, `release` repeats it in the background, until it
-  succeeds or the connection ends.
-- A waiter reads the state, watches for a change after that revision, and reads again. If its watch
-  fails or is refused, `try_watch` lets the waiter continue with the read. So a failed watch only
-  makes the waiter poll.
+  has no holder. So `acquire` gives each request a random name. After a cancellation or an unknown
+  outcome, a background task waits for the end of the call, and withdraws the request by this name.
+- If the release of a lease fails with a temporary error, `release` raises it. It also repeats the
+  release in the background, until a success, a permanent error or the end of the connection.
+- A waiter for a lock or an item reads the state, watches for a change after that revision, and
+  reads again. If its watch fails or is refused, `try_watch` lets the waiter continue with the read.
+  So a failed watch only makes the waiter poll, unless the node has stopped.
+
+The module also has `read_with_retries`, which repeats a query after temporary errors without a time
+limit, and `WaitLimit`, the deadline for an argument `wait`. `watch` wraps a program's watch so that
+it notices the loss of the cluster. The renewal of leases is in `leases.py`.
 
 Invariants:
 

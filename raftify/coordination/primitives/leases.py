@@ -1,22 +1,30 @@
 """Lease: renews the lease of a lock, an election or a job, and reports its loss.
 
-The cluster ends a lease one TTL after its last renewal, and gives the lock to the next client. The
-holder must notice the loss before that, even if it cannot reach the cluster. So the client has a
-local deadline, `LeaseValidity`: 99 % of the TTL, counted from the *sending* of the last request
-that succeeded. The cluster counts from a later moment, when the leader appends this request.
+A `Lease` is the client's object for one lease in the store. It provides the fencing `token` and the
+event `lost`. A job is an item that a worker has taken from a queue.
+
+The cluster ends a lease at the earliest one TTL after its last renewal, and gives the lock to the
+next client. The holder must notice the loss before that, even if it cannot reach the cluster. So
+the client has a local deadline, `LeaseValidity`: 99 % of the TTL, counted from the *sending* of the
+last request that succeeded. The cluster counts from a later moment, when the leader appends this
+request.
 
 Example: the TTL is 10 s, and the lock was requested at second 0. It is valid until second 9.9. A
 renewal is sent at second 3, and its response arrives at second 4. The lease is then valid until
 second 12.9. If no further renewal succeeds, `Lease.lost` is set at that time.
 
-One `Renewal` task renews all leases of a connection that have the same TTL, in batches. A lease
-ends in this process at the first of these events:
+One `Renewal` task renews all leases of a connection that have the same TTL, in batches, as soon as
+one of them has less than 70 % of the TTL left. A lease ends in this process at the first of these
+events:
 
 - Its local deadline passes. Time in which the machine was suspended counts, too.
-- A renewal or the watch of its key shows that the cluster has deleted the lease or the key.
-- Its block ends. The lease is then also released in the cluster.
-- Its block loses its owner (see `blocks.py`), a job reaches its `time_limit`, or the connection
-  ends. The holder may still run, so the lease is not released. It expires.
+- A renewal or the watch of its key shows that the cluster has deleted the lease or the key. A
+  permanent error of this watch has the same effect.
+- Its `with` block ends, or the wait for its lock is given up. The lease is then also released in
+  the cluster.
+- Its `with` block can no longer end, because `__exit__` was interrupted or freed (see `blocks.py`).
+  Or a job reaches its `time_limit`, or the connection ends. The holder may still run, so the lease
+  is not released. It expires.
 
 Invariants:
 

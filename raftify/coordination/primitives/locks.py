@@ -1,19 +1,23 @@
-"""Lock and Election. Contenders get the lock in the order in which their keys were created.
+"""Lock and Election. Clients get a lock in the order in which their keys were created.
 
-A client requests a lock with one command, which creates a key with a new lease. The first `count`
-keys of a lock are its holders, and the later keys are its waiters. A waiter already renews its
-lease, so the key of a dead waiter expires like that of a dead holder.
+A client requests a lock with one command, which creates a key with a new lease. The revision of
+this key is the client's *token*. The first `count` keys of a lock are its holders, and the later
+keys are its waiters. `store/state.py` keeps this order, and `leases.py` renews the leases. A waiter
+already renews its lease, so the key of a dead waiter expires like that of a dead holder.
 
 Example: the tokens 7, 8 and 9 request a lock with `count=1`. Token 7 holds it at once. Token 9
 watches only the key of token 8, so the release of token 7 wakes only token 8. If token 8 gives up
 instead, token 9 reads its position again, and then watches token 7.
 
-A waiter that loses its lease requests the lock again, at the end of the order. If a holder loses
-its lease, its block is not interrupted: `Lease.lost` is set, and the end of the block raises
-LeaseLost.
+A waiter that loses its lease requests the lock again, at the end of the order. After `wait`
+seconds, a waiter raises WaitTimeout. If a holder loses its lease, its `with` block is not
+interrupted: `Lease.lost` is set, and the end of the block raises LeaseLost, unless the block has
+raised another exception.
 
-An election is a lock whose holder is the leader, with the worker's name as the value of its key.
-Unlike a lock, `Election.run` cancels its work when the lease is lost, and campaigns again.
+An election is a lock whose holder is the leader among the workers of a program. It has no relation
+to the leader of Raft. The value of the key is the worker's name, which `Election.leader` reads and
+`Election.watch` follows. Unlike a lock, `Election.run` cancels its work when the lease is lost, and
+campaigns again. It also repeats its request after temporary errors.
 
 Invariants:
 

@@ -1,16 +1,21 @@
 """Map: typed values in the keys below a prefix.
 
 The entry "a" of the map "settings" is the key `maps/settings/a` of the store, with its value as
-JSON. Its *version* is the revision of its last write. A version is never used again for this key,
-even after a deletion, so a write with `if_version` detects each change. `update` builds on this: it
-reads version 7, computes the new value in the client, and writes it if the version is still 7.
-Otherwise it sleeps and tries again.
+JSON. `Map` reads, writes and deletes such entries, and an entry can have a TTL. Reads are
+linearizable.
 
-`snapshot` reads a large map in pages, all at the revision of the first page. `watch` continues
-after this revision, so the two together miss no change.
+The *version* of an entry is the revision of its last write. A version is never used again for this
+key, even after a deletion, so a write with `if_version` detects each change. `update` builds on
+this: it reads version 7, computes the new value in the client, and writes it if the version is
+still 7. Otherwise it sleeps and tries again, until `wait` has passed.
+
+`snapshot` reads a large map in pages, all at the revision of the first page. It also returns this
+revision. With it as `after`, `watch` yields all later changes, or raises ChangesLost if the store
+no longer has them. Without `after`, a watch begins with the iteration.
 
 A bad value would make each reader fail. So `JsonCodec` checks before a write that the value has the
-declared type, and that a reader gets the same data back.
+declared type, that a reader gets the same data back, and that its JSON has at most 1.5 MB. Queues
+use the same class. A stored value of another type raises ConfigError in the reader.
 """
 
 from __future__ import annotations

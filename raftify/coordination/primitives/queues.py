@@ -1,13 +1,17 @@
-"""Queue: delivers each item until a worker acknowledges it.
+"""Queue: delivers an item until a worker acknowledges it, or until its last attempt has failed.
 
-A worker can die at any time, so taking an item does not remove it. `take` gives the item a lease,
-which is renewed like that of a lock. The end of the `with` block acknowledges the item, and only
-this deletes it. If the block raises or the lease expires, the item returns to the queue, or becomes
-a dead letter after its last attempt. `store/state.py` has these commands and their keys. This
-module is the client's side.
+`put` adds an item, optionally with a delay, or with a key that prevents duplicates. A *job* is one
+delivery of an item to a worker. A worker can die at any time, so taking an item does not remove it.
+`take` gives the item a lease, which is renewed like that of a lock. The normal end of the `with`
+block acknowledges the item, which deletes it. If the block raises or the lease expires, the attempt
+has failed, and the item returns to the queue. After `max_attempts`, it becomes a *dead letter*
+instead: it moves to the map `dead_letters`, and is not delivered again. A cancellation also returns
+the item, and the first ten cancellations of an item use no attempt. `store/state.py` has these
+commands and their keys. This module is the client's side.
 
-Each `take` is a log entry, even if it finds no item. So a worker that has found no item does not
-repeat the command. It watches the queue's ready keys, and reads their number every 5 s.
+Each command `take` is a log entry, even if it finds no item. So a worker that has found no item
+does not repeat the command. It watches the keys of the items that can be taken, and also reads
+their number every 5 s.
 
 Example: 100 workers wait, and one item arrives. All send `take`, and 99 find nothing. At the next
 item, each of these 99 first sleeps for a random time, and then reads whether an item is still

@@ -1,18 +1,22 @@
 """RemoteEvents: the watches of a client, on one stream of the etcd API.
 
-A client's watches must continue without a gap when their member fails. All of them share one Watch
-stream to one member. Each watch keeps `start`, the next revision that it needs. When the stream
-fails, the client opens one to another member, and each watch registers again from its `start`.
+A client's watches must continue without a gap when their member fails. All watches of a connection
+share one Watch stream to one member, which `etcd/watch.py` serves. Each watch keeps `start`, the
+next revision that it needs. When the stream fails, the client opens one to another member, and each
+watch registers again from its `start`. Some errors reach the reader instead: a compacted revision,
+a watch that the member refuses (Overloaded), and a refused caller.
 
 Example: a watch has received revision 40, and its keys then do not change for hours. Revision 41 is
 compacted meanwhile, so the watch could not resume there. Therefore the client sends a *progress
 request* every 5 s. The response "revision 900" means that all watches of the stream have all their
-events up to 900, and `start` becomes 901. These responses also show that the member works: after
-15 s without any response, the client changes to another member.
+events up to 900, and `start` becomes 901. These responses also show that the member works, and
+`reach` uses them to wait for a revision. After 15 s without any response, the client changes to
+another member.
 
-A watch registers only when its reader waits in `next`. If more than 1 MiB of its events are unread,
-the watch cancels its registration, and registers again after the reader has taken them. So a slow
-reader does not block the stream or fill the memory. A stream without watches ends.
+A watch *registers* by a create request on the stream, and only when its reader waits in `next`. If
+more than 1 MiB of its events are unread, the watch cancels its registration, and registers again
+after the reader has taken them. So a slow reader does not block the stream or fill the memory. A
+stream without watches ends after about 5 to 10 s.
 
 Invariants:
 

@@ -7,12 +7,16 @@ takes the unbound method and its arguments, and type checkers verify both::
     await caller.read(Coordination.range, Range(b"a"))                # a query
 
 `StoreCaller` encodes them with `protocol.py`. It proposes commands through a `Session`, so a retry
-after a change of the leader does not run a command twice.
+after a change of the leader does not run a command twice. Its reads are linearizable, and an error
+of the store's method is raised in the caller. `set_limit` sends an administrator's request to
+`settings.py`.
 
 `MemberCaller` is for the process of a member, where the etcd API and the watches read much data.
 Its `read` encodes nothing. It registers a function in the state machine under a secret key, and
 sends this key as the query. The node then runs the function like any query: between two commands,
-and after it has applied the read index, unless the view is `stale`.
+and after it has applied the read index. `stale()` returns a caller that does not ask the leader,
+and reads this member's state, which can be old. That read waits only until the member has any data.
+`wait_for_change` waits for this member's next command or snapshot.
 """
 
 from __future__ import annotations

@@ -10,21 +10,27 @@ and b=1 creates revision 3, with two events. A read of revision 2 undoes both, a
 After `compact(3)`, that read raises RevisionCompacted. The store also compacts the history
 automatically when it exceeds `Limits.history_bytes`.
 
-A lease has a deadline on the replicated clock, and `renew` moves it. A lease does not end by
-itself. The leader proposes `expire`, which deletes the due leases and their keys.
+A lease has a deadline on the replicated clock, and `renew` moves it. The deadline alone has no
+effect. The leader proposes `expire`, which revokes the due leases and so deletes their keys.
 
-The store cannot undo a write. So each request first checks its arguments, the quota and the size of
-its result. A transaction runs in two phases: `_plan` evaluates the comparisons and checks all
-operations, and the function that it returns then writes.
+The store cannot undo a write. So a request first checks its arguments, the quota (`quota.py`) and
+the size of its result. A transaction runs in two phases: `_plan` evaluates the comparisons and
+checks all operations, and the function that it returns then writes.
 
 A large read must not delay the commands. So a `select_*` method only copies references to immutable
-keys and events. It returns `Steps`, which build the result while the store changes.
+keys and events. It returns a generator (`Steps`), which builds the result while the store changes.
+`range` and `read_txn` run at once, and limit their result to 7 MiB.
+
+After a recovery of the cluster, the revision jumps by 10**9 and the history is dropped, so that no
+revision is used twice. The store also keeps a checksum for `digest`, its limits, and the addresses
+of the JSON gateways. `state.py` adds the commands of locks, maps and queues.
 
 Invariants:
 
 - A command depends only on the state, its arguments and `clock`. So all members get equal results.
 - A request that raises StoreError or QuotaExceeded has no effect.
-- All events of one put, deletion, transaction or ended lease have one revision.
+- All events of one put, deletion or transaction have one revision. So have the deletions of the
+  keys of one lease.
 - The lease of each key exists, and lists this key.
 - `history` has all events from `history_start` on, and `history_start <= compacted <= revision`.
 - The quota never refuses a write that does not enlarge the data.

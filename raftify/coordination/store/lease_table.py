@@ -1,4 +1,13 @@
-"""LeaseTable: the leases of a store by their id."""
+"""LeaseTable: the leases of a store by their id.
+
+A `StoredLease` has a TTL, a deadline, and the names of the keys that end with it. The table also
+finds a lease by the random name of the request that has created it, so that a client can withdraw a
+request whose response was lost. Its lookups stay fast even if a client chooses ids whose hashes
+collide.
+
+The table only stores the leases. `key_values.py` grants, renews and expires them, and deletes their
+keys.
+"""
 
 from __future__ import annotations
 

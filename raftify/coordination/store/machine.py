@@ -1,19 +1,23 @@
 """CoordinationMachine: the state machine of the coordination service.
 
 It connects `Coordination` to a Raft node. For the entry `coordination/1/renew [7]`, `apply` gives
-the store the clock of this entry, calls `Coordination.renew(7)`, and encodes the result. Queries
-work in the same way. The class also passes snapshots to `snapshot.py`, reports problems and
-metrics, and tells the node which commands are short enough for the event loop.
+the store the clock of this entry, calls `Coordination.renew(7)`, and encodes the result. A query is
+decoded and answered in the same way, unless it selects a function that `MemberCaller` has
+registered in this process (`callers.py`). The class also passes snapshots to `snapshot.py`, wakes
+the watches after each command (`on_change`), reports metrics, warns about an almost full quota and
+about dead letters (items of a queue whose last attempt has failed), and tells the node which
+commands are short enough for the event loop.
 
-A request can go wrong in these ways:
+A log entry can go wrong in these ways:
 
 - A client's entry cannot be decoded. All members reject it.
 - The store refuses the command, for example with LeaseNotFound. The error is the encoded result.
 - The command has a bug. All members raise the same exception, so they continue, and the caller gets
-  CommandFailed. If they stopped, they would stop again at this entry after each restart.
+  CommandFailed. A partial effect of the command stays. If the members stopped, they would stop
+  again at this entry after each restart.
 - A MemoryError or RecursionError occurs. Other members can succeed, so this member stops.
-- An entry that only the leader can append is unknown. A later release has written it, so this
-  member stops before its state can differ.
+- An entry that only the leader can append is not a known change of the limits. A later release has
+  written it, so this member stops before its state can differ.
 """
 
 from __future__ import annotations

@@ -2,6 +2,11 @@
 
 A range of keys consists of `key` and `end`. An empty `end` means only `key`. `ALL` means all keys
 from `key` on. Otherwise the range has the keys from `key` up to, but not including, `end`.
+
+The module also has the checks that do not depend on the stored data. `validate` and its helpers
+raise InvalidRequest, for example for an empty key, a put of more than 1.5 MiB, too many operations
+in a transaction, or a branch that puts a key and also puts or deletes it again. The depth of a
+transaction is checked earlier, when it is decoded. `key_values.py` executes the requests.
 """
 
 from __future__ import annotations

@@ -2,16 +2,23 @@
 
 A request is `coordination/VERSION/METHOD`, a space, and a MessagePack array of all arguments. For
 example, `Coordination.renew(7)` is `coordination/1/renew` with the array [7]. A result is a
-MessagePack value, or `_FAILURE` and an array with an error's class name, message and revision.
+MessagePack value, or the byte `_FAILURE` and an array with an error's class name, message and
+revision. The caller raises that error again.
+
+Three tables list the methods: `COMMANDS` are log entries, `QUERIES` are reads, and `SETTINGS` are
+the log entries of administrators. `decode_request` raises RejectEntry for another method or
+version, and for invalid arguments. `callers.py` sends the requests, and `machine.py` runs them.
+`entry_text` shows a log entry as text for tools.
 
 Any client can send any bytes, and each member decodes each entry. So these rules apply.
 
 Invariants:
 
 - The bytes select no code except a method in `COMMANDS`, `QUERIES` or `SETTINGS`, or an error in
-  `ERRORS`. The type hints of the method select the types. So a change of these hints changes the
-  format of the log.
-- A request has at most `MAX_VALUES` values, which are counted before any object is created.
+  `ERRORS`. The type annotations of the method select the types. So a change of these annotations
+  changes the format of the log.
+- A request has at most `MAX_VALUES` values, which are counted before any object is created. The
+  transaction in a request has at most `MAX_TXN_DEPTH` levels.
 - All members reject an invalid request with the same message.
 """
 

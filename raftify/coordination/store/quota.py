@@ -2,9 +2,17 @@
 
 All data is in memory, so the quota counts memory, not only the bytes of keys and values. Each
 member decides in `apply` whether a write fits, and all members must agree. So the memory is not
-measured. Each object counts with a constant: a key of 10 bytes with a value of 100 bytes counts as
-510 bytes. The constants are the memory that CPython needs for the objects, with their indexes and
-with the references that a snapshot copies.
+measured. Each key and each lease counts with a constant in addition to its data. For example, a key
+of 10 bytes with a value of 100 bytes counts as 510 bytes. A key with a lease counts more. The
+constants are the memory that CPython needs for the objects, with their indexes and with the
+references that a snapshot copies.
+
+`Limits` has the two replicated limits: the quota for the keys and leases, and a separate size for
+the history of events. `Usage` reports their use, and is high from 80 % of the quota on. This module
+does not enforce them: `key_values.py` refuses writes and compacts the history.
+
+`ResultSize` limits one result, and optionally the number of keys that its search examines. It
+raises ResultTooLarge during the search, before the whole result is in memory.
 """
 
 from __future__ import annotations

@@ -7,11 +7,13 @@ key "m" skips a subtree whose ranges all end at or before "k". It also skips the
 node whose range begins at "p".
 
 The tree is a treap: a parent has a higher priority than its children, and random priorities keep
-the tree balanced. The priority of a range is its hash, which clients cannot predict. The hash
-differs between processes, but changes only the shape of the tree, not the results.
+the tree balanced. The priority of a range is Python's `hash` of it, which clients cannot predict.
+The hash differs between processes, but changes only the shape of the tree, not the results.
 
 A change returns a new tree. So a search can pause and continue while watches are added or removed.
-An empty tree is None.
+An empty tree is None. The tree has each range once, and knows no watches: `watches.py` keeps the
+watches of each range. `matches` takes sorted keys, and yields each matching range with the
+positions of its keys.
 """
 
 from __future__ import annotations

@@ -1,19 +1,22 @@
-"""The snapshot of `Coordination`. It contains only data, and no index that can be computed.
+"""Writes and reads the snapshot of `Coordination`. The reader computes the indexes again.
 
 A snapshot must not pause the member for long. So `write_snapshot` only copies references to the
 immutable keys and events, and the fields of the leases. Another thread then encodes them.
 
 After `_MAGIC` and the version, the file has six lists of *snapshot records*: the header, the
 gateways, the leases, the heap of deadlines, the keys in their order, and the history. Each list
-consists of MessagePack arrays of about 1 MiB at most, and ends with an empty array. Four bytes
-before each array give its length. The arrays are small because the encoder holds the GIL.
+consists of MessagePack arrays, and ends with an empty array. An array ends with the record at which
+it reaches about 1 MiB. Four bytes before each array give its length. The arrays are small because
+the encoder holds the GIL.
 
 The history is stored newest first, and without the new values, so that no value is stored twice.
 Example: the key "a" was set to 1, then to 2. The file has the key with the value 2, then an event
 with the previous value 1, then an event without a previous value. The reader takes the new value of
 the first event from the key, and that of the second event from the first.
 
-The header has the digest of the writer's state. The reader compares it with that of its result.
+The header has the digest of the writer's state. The reader compares it with that of its result, and
+raises StorageCorrupted for a difference or for invalid data. The snapshot of another state machine
+raises ConfigError, and another version raises StorageError.
 """
 
 from __future__ import annotations

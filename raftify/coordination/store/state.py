@@ -1,8 +1,9 @@
 """Coordination: the key-value store with the commands of locks, elections, maps and queues.
 
 With only the requests of etcd, a client needs several round trips to take an item from a queue, and
-must retry after conflicts. Here each operation is one command. Its data is still in ordinary keys,
-so watches, leases, snapshots and the quota work for all primitives::
+must retry after conflicts. Here this is one command, and so are the request of a lock and a
+conditional write to a map. The data is still in ordinary keys, so watches, leases, snapshots and
+the quota work for all primitives::
 
     NAME/LEASE                          a holder or a waiter of a lock or an election, as in etcd
     maps/NAME/KEY                       a value of a map; with a TTL, it has a lease
@@ -15,21 +16,27 @@ so watches, leases, snapshots and the quota work for all primitives::
 
 The holders and waiters of a lock are its *contenders*. Their order is that of their *tokens*, the
 revisions at which their keys were created. Example: three clients request a lock at the revisions
-7, 8 and 9. Token 7 holds it. Token 9 waits for a change of the key of token 8, and then reads its
-position again. So a release wakes one waiter, not all.
+7, 8 and 9. Token 7 holds it. (With a `count` above 1, the first `count` tokens do.) Token 9 waits
+for a change of the key of token 8, and then reads its position again. So a release wakes one
+waiter, not all.
 
 Example for a queue: `enqueue` writes items/ID and ready/ID. `take` replaces ready/ID by taken/ID
-with a new lease. `release` with the outcome "done" deletes the item. If the job fails or its lease
-expires, the item returns to ready/, or moves to dead/ after its last attempt. With a delay, the
-item first waits in queue-timers/, until `expire` moves it to ready/.
+with a new lease. This delivery is a *job*. `release` with the outcome "done" deletes the item. If
+the job fails or its lease expires, the item returns to ready/, or moves to dead/ after its last
+attempt. A job that was cancelled also returns the item, and the first ten cancellations use no
+attempt. If `enqueue` or the release of a failed job has a delay, the item first waits in
+queue-timers/, until `expire` moves it to ready/.
+
+`release` also frees a lock, and `withdraw` undoes a request whose response was lost. The queries
+`page`, `lock_page` and `queue_page` list keys, locks and queues in parts.
 
 Invariants:
 
 - Clients of etcd can write all these keys. So no command may fail because of their content.
 - Unless such a client interferes, each key in items/ has exactly one key in ready/, taken/ or
   queue-timers/.
-- The attributes of this class are indexes. `_index` computes them from the keys, so a snapshot does
-  not contain them.
+- The attributes that this class adds to `KeyValueStore` are indexes. `_index` computes them from
+  the keys, so a snapshot does not contain them.
 """
 
 from __future__ import annotations

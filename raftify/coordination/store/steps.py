@@ -8,9 +8,13 @@ A `StoredKey` and a `KeyEvent` are immutable. So a read takes references to them
 and its steps can run while the store changes. See decision 45.
 
 `range_result` undoes the events after the requested revision, sorts the keys, and applies the
-bounds and the limit. Example: the store is at revision 9, and a read wants revision 7. Revision 8
-has created "b", and revision 9 has deleted "c". The result omits "b", and takes "c" from the
-previous value in the event of revision 9.
+request's filters for revisions and its limit. It raises ResultTooLarge if the result exceeds its
+`ResultSize`. Example: the store is at revision 9, and a read wants revision 7. Revision 8 has
+created "b", and revision 9 has deleted "c". The result omits "b", and takes "c" from the previous
+value in the event of revision 9.
+
+`txn_result` joins the results of a read-only transaction, and `sorted_names` sorts the keys of a
+lease. `key_values.py` selects the keys and events for all these functions.
 """
 
 from __future__ import annotations

@@ -1,23 +1,26 @@
 """WatchHub: passes the events of one member's store to its watches.
 
-A member can have thousands of watches. A write must cost nothing for the watches of other keys, and
+A member can have thousands of watches. A write must not cost time for each watch of other keys, and
 a slow reader must neither fill the memory nor miss events. So a watch is in one of two states:
 
-- A watch that is *behind* reads the store's history itself, one page at a time, when its reader
-  asks for events. Each watch begins in this state.
+- A watch that is *behind* reads the store's history itself, one *page* (the events of some complete
+  revisions) at a time, when its reader asks for events. Each watch begins in this state.
 - A watch that has reached the end of the history is *current*. The task `WatchHub.run` reads each
   new page once for all of them, and finds their ranges in an interval tree. It appends the events
   to the buffer of each matching watch.
 
 Example: the store is at revision 100, and a watch begins at revision 90. It reads the revisions 90
 to 100 from the history, and becomes current. Then its client stops reading. After eight pages,
-which end at revision 140, the hub removes the watch. When the client continues, it gets these
-pages, and then the watch reads from revision 141 on. If the history no longer has that revision,
-the watch raises RevisionCompacted.
+which end at revision 140, the hub stops passing events to the watch, which is then behind. When the
+client continues, it gets these pages, and then the watch reads from revision 141 on. If the history
+no longer has that revision, the watch raises RevisionCompacted.
 
 Buffers share their events with the history, so they need much memory only after a compaction. If
 all buffers exceed `_MAX_BUFFER_BYTES`, the watches with the largest buffers lose them, and are
 behind. The hub reads the local store, so watches also work without a leader.
+
+`EventSource` and `EventStream` are the interfaces of watches. A client has another implementation
+of them in `primitives/remote_events.py`.
 
 Invariants:
 
