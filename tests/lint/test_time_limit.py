@@ -64,7 +64,7 @@ def test_gets_no_processor(monkeypatch):
 """
 
 NOT_INTERRUPTED = """
-import pytest
+import os, threading, pytest
 from tests.support.plugins import time_limit
 
 time_limit.EXIT_SECONDS = 0.5
@@ -72,7 +72,18 @@ time_limit.EXIT_SECONDS = 0.5
 def test_before(): pass
 
 @pytest.mark.timeout(0.5)
-def test_stuck_in_c(): sum(range(10**15))
+def test_stuck_in_c():
+    if not os.fork():
+        threading.Event().wait()
+    sum(range(10**15))
+
+class Endless:
+    def __repr__(self): threading.Event().wait()
+
+@pytest.mark.parametrize("value", [Endless()], ids=["a"])
+def test_stuck_in_its_report(value):
+    time_limit.OUTSIDE_SECONDS = 0.5
+    assert False
 
 def test_after(): pass
 """
@@ -106,8 +117,9 @@ def test_a_test_is_interrupted_and_fails_with_its_stacks(tmp_path: Path) -> None
     assert "5 failed, 1 passed, 1 error" in output
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends a child with its parent")
 def test_a_test_that_cannot_be_interrupted_ends_only_its_worker(tmp_path: Path) -> None:
     output = run_pytest(tmp_path, NOT_INTERRUPTED, "--timeout", "60", "-n1", "--dist", "loadfile")
     assert " in test_stuck_in_c" in output
     assert "crashed while running 'test_limits.py::test_stuck_in_c'" in output
-    assert "1 failed, 2 passed" in output
+    assert "2 failed, 2 passed" in output

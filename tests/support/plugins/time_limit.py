@@ -21,13 +21,19 @@ For example, a test waits for an event that never comes, and its limit is 60 s:
 3. After `EXIT_SECONDS` more, `faulthandler` prints the stacks and ends the process. This needs no
    GIL, so it also works in C code. xdist reports the test as failed, and starts another worker for
    the remaining tests. With `WORKERS=0`, the run ends here.
+
+pytest also runs code of the tests outside of these phases: it imports the files, and calls `repr`
+for the report of a failure. Step 3 limits that code to `OUTSIDE_SECONDS`.
 """
 
 from __future__ import annotations
 
+import ctypes
 import faulthandler
 import os
 import signal
+import sys
+import threading
 import time
 from collections.abc import Generator
 from types import FrameType
@@ -43,6 +49,8 @@ from raftify.concurrency.stacks import format_stacks
 REAL_TIME_FACTOR = 10
 REPEAT_SECONDS = 10.0
 EXIT_SECONDS = 60.0
+OUTSIDE_SECONDS = 600.0
+_PR_SET_PDEATHSIG = 1
 
 #: The limit of a test in seconds.
 _LIMIT = pytest.StashKey[float]()
@@ -102,6 +110,25 @@ def _exit_after(config: pytest.Config, seconds: float) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     config.stash[_STDERR] = os.dup(2)
+    if sys.platform == "linux":
+        _end_forks_with_this_process()
+
+
+def _end_forks_with_this_process() -> None:
+    """A forked child has the pipes of its worker. xdist sees the worker's end when they close."""
+    worker, prctl = os.getpid(), ctypes.CDLL(None).prctl
+    main_thread = threading.get_ident()
+
+    def in_child() -> None:
+        # Linux sends the signal when the forking thread ends, so other threads must not ask for it.
+        if os.getppid() == worker and threading.get_ident() == main_thread:
+            prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+
+    os.register_at_fork(after_in_child=in_child)
+
+
+def pytest_collectstart(collector: pytest.Collector) -> None:
+    _exit_after(collector.config, OUTSIDE_SECONDS)
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
@@ -119,6 +146,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> bool | No
 
 def _limit_phase(item: pytest.Item) -> Generator[None, Any, Any]:
     if _LIMIT not in item.stash:
+        faulthandler.cancel_dump_traceback_later()
         return (yield)
     timer = Timer(item)
     timer.start()
@@ -126,6 +154,7 @@ def _limit_phase(item: pytest.Item) -> Generator[None, Any, Any]:
         return (yield)
     finally:
         timer.stop()
+        _exit_after(item.config, OUTSIDE_SECONDS)
         if failure := item.stash.get(_FAILURE, ""):
             del item.stash[_FAILURE]
             # Any other error of this phase can be a result of the interruption.
