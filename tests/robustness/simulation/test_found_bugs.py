@@ -20,14 +20,16 @@ from raftify.raft.config import Config
 from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Membership, Peer
+from raftify.raft.sessions import CLOCK_ENTRY
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.transport.interface import Handshake
+from raftify.testing.fault_injection import Actor, RunContext, run_seed
+from raftify.testing.fault_injection.actors import default_actors
 from raftify.testing.fault_injection.faults import starvation
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.fault_injection.runner import _cannot_learn_of_removal
-from raftify.testing.simulation import SimulatedCluster, simulate
+from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode, simulate
 from tests.robustness.simulation.disk_loss import _try_find_removable_node
-from tests.robustness.simulation.full_run import run_seed
 from tests.robustness.simulation.helpers import context_of
 from tests.support.simulation import follower, simulated
 
@@ -336,10 +338,30 @@ def test_proposal_is_repeated_after_wrong_leader_address(many: bool) -> None:
     simulate(scenario, seed=9, machine=Store)
 
 
-@pytest.mark.long
 def test_the_final_check_waits_for_an_entry_that_the_leader_has_just_appended() -> None:
     """Seed 82: the logs were compared while a periodic comparison of states was uncommitted."""
-    run_seed(82)
+
+    class LateEntry(Actor):
+        """Lets the leader append an internal entry when the final check has seen an agreement."""
+
+        async def check(self, members: list[SimulatedNode]) -> None:
+            vars(self.context.cluster)["converge"] = self._converge_and_append
+
+        async def _converge_and_append(self) -> int:
+            cluster, leader = self.context.cluster, self.context.require_leader()
+            del vars(cluster)["converge"]
+            index = await cluster.converge()
+            cluster.network.set_conditions(LinkConditions(delay=0.02))
+            assert leader.process is not None
+            leader.process.run(leader.raft.propose_nowait, CLOCK_ENTRY)
+            await asyncio.sleep(0.01)
+            assert leader.raft.metrics().last_index > index
+            return index
+
+    def create_actors(context: RunContext) -> list[Actor]:
+        return [LateEntry(context), *default_actors(context)]
+
+    run_seed(1, size=3, seconds=1, faults=(), actors=create_actors)
 
 
 @simulated(3, machine=Store)
