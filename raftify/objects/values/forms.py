@@ -696,3 +696,28 @@ class LimitedForm(Form):
 
     def unwrap(self) -> Form:
         return self._inner.unwrap()
+
+
+class MergedLimitsForm(LimitedForm):
+    """Checks the limits of the members of a union that share one form, such as `int | float`.
+
+    A value is valid if one member accepts it. So `Literal[-1] | NonNegativeInt` accepts -1.
+    """
+
+    def __init__(self, inner: Form, members: list[Form]) -> None:
+        super().__init__(inner, [])
+        self._members = members
+
+    def _check(self, value: object) -> None:
+        violations = []
+        for member in self._members:
+            try:
+                member.write(value, 0)
+            except Violation as violation:
+                violations.append(violation)
+            except Mismatch:
+                continue  # the value belongs to another member
+            else:
+                return
+        if violations and value not in self.exempt:
+            raise violations[0]

@@ -165,7 +165,7 @@ class FormBuilder:
         members += [(None, _literal(kind, values, place)) for kind, values in literals.items()]
         if any(form.unwrap() is ANY for _, form in members):
             if all(form.unwrap() in (ANY, *SCALARS.values()) for _, form in members):
-                return ANY
+                return _merged(ANY, members)
             raise ConfigError(f"{place} has a union with Any: name each class, or use only Any")
         tagged = _with_tags(_without_repetitions(members), place)
         if len(tagged) == 1:
@@ -348,8 +348,16 @@ def _without_repetitions(members: list[tuple[str | None, Form]]) -> list[tuple[s
     for wide in (SCALARS[float], *SCALARS.values()):
         alike = [m for m in members if m[1].types and {*m[1].types} <= {*wide.types}]
         if len(alike) > 1 and any(form.kind == wide.kind for _, form in alike):
-            members = [*(member for member in members if member not in alike), (None, wide)]
+            others = [member for member in members if member not in alike]
+            members = [*others, (None, _merged(wide, alike))]
     return members
+
+
+def _merged(wide: Form, members: list[tuple[str | None, Form]]) -> Form:
+    """Return the form that replaces `members`. It is `wide` with the limits of the members."""
+    parts = [form for _, form in members]
+    has_limits = any(isinstance(form, LimitedForm) for form in parts)
+    return forms.MergedLimitsForm(wide, parts) if has_limits else wide
 
 
 def _with_tags(members: list[tuple[str | None, Form]], place: str) -> list[tuple[str, Form]]:

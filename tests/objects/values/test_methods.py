@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from dataclasses import dataclass, field
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 from uuid import UUID, uuid4
 
 import pydantic
@@ -86,12 +86,21 @@ def test_validators_do_not_change_an_argument_again() -> None:
         (Items, {"names": []}, "no names. .* must accept their own result"),
         (pydantic.PositiveInt, 0, "violates gt=0"),
         (Annotated[str, pydantic.Field(max_length=1)], "ab", "violates max_length=1"),
+        (Annotated[int | float, pydantic.Field(ge=0)], -1, "violates ge=0"),
+        (Annotated[int | float, pydantic.Field(ge=0)], -0.5, "violates ge=0"),
+        (Literal[-1] | pydantic.NonNegativeInt, -2, "violates ge=0"),
+        (Annotated[Any, pydantic.Field(max_length=1)], "ab", "violates max_length=1"),
         (int, "1", "expected int, not str"),
     ],
 )
 def test_the_leader_validates_arguments(hint: Any, plain: object, message: str) -> None:
     with pytest.raises(UnsupportedCommand, match=f"`value` of Bank.pay: .*{message}"):
         taking(hint).decode_arguments(msgpack.encode({"value": plain}))
+
+
+def test_one_member_of_a_union_suffices_for_its_limits() -> None:
+    method = taking(Literal[-1] | pydantic.NonNegativeInt)
+    assert [call(method, method, value) for value in (-1, 0, 5)] == [-1, 0, 5]
 
 
 def test_a_generated_default_arrives_unchanged() -> None:
