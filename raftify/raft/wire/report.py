@@ -39,7 +39,7 @@ _Difference = Annotated[float, -1e12, 1e12]
 _Days = Annotated[float, -4e4, 1e7]
 _Signed = Annotated[int, -(1 << 63), 1 << 63]
 #: Maximum length of a mapping. A reader opens a connection to each member that a report names.
-_MAX_ITEMS: Final = 1024
+MAX_REPORT_ITEMS: Final = 1024
 
 
 class RunningState(StrEnum):
@@ -114,8 +114,10 @@ class Metrics:
             this term. None on other nodes, and before the first contact. It is for monitoring only:
             messages need time to arrive. For a linearizable read, use `Raft.read_index`.
         failure: the error that stopped the node, or "".
-        problems: conditions that stop this node or its cluster at the moment, such as a missing
-            leader, unreachable members or a blocked event loop.
+        problems: conditions that need an operator, such as a missing leader, unreachable members,
+            a blocked event loop or the `problems` of the state machine. It also has warnings, with
+            which the cluster is still healthy; see `Problem.is_warning`. The node updates it once
+            a second, so a change appears with that delay.
         certificate_days_left: days until the first certificate in the chain of this node's
             certificate expires; negative if one has expired. None without TLS.
     """
@@ -394,7 +396,7 @@ def _checked(value: Any, hint: Any, path: str) -> Any:
         return None if value is None else _checked(value, arguments[0], path)
     if kind is tuple and isinstance(value, list):
         result = tuple(_checked(item, arguments[0], path) for item in value)
-    elif kind is Mapping and isinstance(value, dict) and len(value) <= _MAX_ITEMS:
+    elif kind is Mapping and isinstance(value, dict) and len(value) <= MAX_REPORT_ITEMS:
         key_type, item_type = arguments
         result = {
             _checked(key_type(key), key_type, path): _checked(item, item_type, path)

@@ -24,7 +24,7 @@ Invariants:
   checks (`Readiness`) do not depend on the problems.
 - A problem keeps its identity (`_Key`) while its text changes, so it is not logged as a new one.
 - If a state machine reports a kind that is reserved for the node, such as `DISK`, it becomes a
-  problem of the kind `PROGRAM`; see `_accepted`.
+  problem of the kind `PROGRAM`; see `machine_reports.py`.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ from raftify.core.types import INVALID_ID
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.degradation import STUCK_SECONDS
+from raftify.raft.node.status.machine_reports import problems_of
 from raftify.raft.peers import label_of
-from raftify.raft.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
+from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.raft.wire.report import RunningState
 
 #: Seconds between two checks.
@@ -261,8 +262,8 @@ class HealthMonitor:
 
     def _problems_of_state(self) -> Iterator[Problem]:
         """Yield the problems that the state machine reports, and why its state is not usable."""
-        for reported in self._runner.state_machine.problems:
-            yield replace(_accepted(reported), node_id=self._state.node_id)
+        for reported in problems_of(self._runner.state_machine):
+            yield replace(reported, node_id=self._state.node_id)
         if cause := self._runner.condition.lack_of_space:
             text = f"no entry is applied until there is disk space: {cause}"
             yield self._own(ProblemKind.STATE_MACHINE, text)
@@ -326,19 +327,3 @@ class HealthMonitor:
                 continue
             del self._reports[key]
             self._logger.info("%s: the problem with the %s has ended", label, key.subject())
-
-
-def _accepted(reported: object) -> Problem:
-    """Return a problem of a state machine with only the values that a state machine may set.
-
-    Readers trust the other kinds: they have no user data, and `status` derives its advice from
-    them. So such a kind becomes the name of a problem of the program. A mistake in a report must
-    not stop the node, so a value of another type becomes a problem, too.
-    """
-    if not isinstance(reported, Problem):
-        text = f"`problems` of the state machine has {reported!r:.60}: use `Problem.of_program`"
-        return Problem.of_program("attribute `problems`", text)
-    kind, text, is_warning = reported.kind, reported.text, reported.is_warning
-    if kind not in KINDS_OF_STATE_MACHINES:
-        return Problem.of_program(str(kind), text, is_warning=is_warning)
-    return Problem(ProblemKind(kind), text, is_warning, name=reported.name)

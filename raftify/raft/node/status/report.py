@@ -29,6 +29,7 @@ from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.node.loop.proposals import RequestQueue
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.status.machine_reports import counts_of
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.peers import Membership, fingerprint, label_of
 from raftify.raft.sessions import without_header
@@ -103,7 +104,7 @@ def node_report(
         pending_proposals=len(requests.proposals),
         pending_reads=len(requests.reads),
         pending_conf_changes=len(conf_changes.waiters),
-        counts=dict(cast("AbstractStateMachine", state.state_machine).reported_counts),
+        counts=counts_of(cast("AbstractStateMachine", state.state_machine)),
         queue=len(context.queue),
         is_diverged=health.is_diverged,
         state_differences=state.state_differences,

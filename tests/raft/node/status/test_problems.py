@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import logging
 import re
 import time
@@ -14,6 +15,7 @@ import pytest
 from raftify import Peer, Peers
 from raftify.raft.node.status import problems
 from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.raft.wire.report import decode_report
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
@@ -245,3 +247,35 @@ async def test_a_problem_of_another_type_does_not_stop_the_node(cluster: Simulat
     raft.state_machine().problems = {"cache": "the cache is full"}  # type: ignore[assignment]
     metrics = await raft.wait(5).until(lambda metrics: bool(metrics.problems))
     assert "has 'cache': use `Problem.of_program`" in metrics.problems[0].text
+
+
+@pytest.mark.parametrize(
+    ("attribute", "value", "text"),
+    [
+        ("problems", None, "is None: assign a list"),
+        ("problems", Problem.of_program("cache", "full"), "assign a list"),
+        ("problems", "full", "is 'full': assign a list"),
+        ("problems", iter(()), "assign a list"),
+        ("problems", [Problem.of_program("cache", cast("Any", OSError()))], "`text` is OSError()"),
+        ("problems", [Problem.of_program(cast("Any", []), "full")], "`name` is []"),
+        ("problems", property(lambda _: 1 / 0), "raised ZeroDivisionError"),
+        ("reported_counts", None, "is None: assign a dict"),
+        ("reported_counts", {"open": -1}, "has -1 for 'open'"),
+        ("reported_counts", {"open": 0.5}, "has 0.5 for 'open'"),
+        ("reported_counts", {str(n): n for n in range(1025)}, "has 1025 names"),
+        ("reported_counts", property(lambda _: 1 / 0), "raised ZeroDivisionError"),
+    ],
+)
+@simulated(1)
+async def test_an_invalid_attribute_is_a_problem_until_it_is_corrected(
+    cluster: SimulatedCluster, attribute: str, value: object, text: str
+) -> None:
+    raft = (await cluster.leader()).raft
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(type(raft.state_machine()), attribute, value)
+        await raft.wait(5).until(lambda metrics: bool(metrics.problems))
+        (problem,) = decode_report(json.dumps(raft.inspect().as_dict())).problems
+    assert (problem.name, problem.is_warning) == (f"attribute `{attribute}`", False)
+    assert text in problem.text
+    await raft.wait(5).until(lambda metrics: not metrics.problems)
+    await raft.propose(b"a")
