@@ -72,6 +72,12 @@ def print_warning(text: str) -> None:
     print(f"warning: {printable(text)}", file=sys.stderr)
 
 
+def print_problem(text: str) -> None:
+    """Print a problem that makes the cluster unhealthy to standard error, like `print_warning`."""
+    sys.stdout.flush()
+    print(f"problem: {printable(text)}", file=sys.stderr)
+
+
 def print_json(value: object) -> None:
     """Print `value` as one line of JSON.
 

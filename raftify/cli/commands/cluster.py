@@ -39,6 +39,7 @@ from raftify.cli.output import (
     make_console,
     membership_table,
     print_json,
+    print_problem,
     print_result,
     print_warning,
 )
@@ -48,6 +49,7 @@ from raftify.errors import ConfChangeRejected, ConfigError, RaftifyError
 from raftify.errors.text import printable
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.peers import ClusterView, Membership, Peer, Peers
+from raftify.raft.wire.problem import Problem
 from raftify.raft.wire.report import describe_membership
 
 #: Default time limit of a change, in seconds. It leaves time for an election, and for a learner to
@@ -288,9 +290,9 @@ def voter(text: str) -> Peer | int | str:
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    """Print the members and their problems. Fail if there is a problem or no leader."""
+    """Print the members, their problems and their warnings. Fail for a problem or no leader."""
 
-    async def ask() -> tuple[ClusterView, list[str]]:
+    async def ask() -> tuple[ClusterView, list[tuple[int, Problem]]]:
         async with open_client(arguments) as client:
             view = await client.get_cluster_view()
             async with open_poller(arguments, client.addresses(), arguments.timeout) as poller:
@@ -298,15 +300,17 @@ def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         # Only the problems that members report count. Unlike `status`, this command therefore
         # ignores a member that only this machine cannot reach.
         reports = sorted(poller.observations.reports().items())
-        found = [(i, own) for i, report in reports for own in report.problems]
-        return view, [f"node {i}: {own.text}" for i, own in found if not own.is_warning]
+        return view, [(i, own) for i, report in reports for own in report.problems]
 
     view, problems = asyncio.run(ask())
     _print_membership(view.membership, raw=arguments.raw, leader_id=view.leader_id)
-    for problem in problems:
-        print_warning(with_names(problem, view.membership))
-    if problems or not view.leader_id:
-        raise RaftifyError("the cluster has problems, see the warnings")
+    for reporter, problem in problems:
+        show = print_warning if problem.is_warning else print_problem
+        show(with_names(f"node {reporter}: {problem.text}", view.membership))
+    if not view.leader_id:
+        raise RaftifyError("the cluster has no leader")
+    if not all(problem.is_warning for _, problem in problems):
+        raise RaftifyError("the cluster has problems, see above")
 
 
 def _print_membership(membership: Membership, *, raw: bool, leader_id: int | None = None) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftify import Peer, Peers, Raft
+from raftify import Peer, Peers, Problem, Raft
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from raftify.errors import ConfChangeRejected
 from tests.support.cli_process import CliProcess
@@ -110,6 +111,22 @@ async def test_replace_a_member_and_write_a_bug_report(tmp_path: Path, cli: CliP
             await one.raft.change_config(remove=[two.id], if_index=stale)
         command = ("member", "replace", one.address, "--wait=30", "--old", old.id, "--new", one.id)
         assert (await cli.run_json(*command))["voters"] == sorted([one.address, two.address])
+
+
+async def test_member_list_tells_problems_from_warnings(tmp_path: Path, cli: CliProcess) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        await cluster.grow_to(1)
+        (node,) = cluster.nodes.values()
+        await node.raft.wait(30).leader()
+        for is_warning, word, expected in (
+            (True, "warning", EXIT_OK),
+            (False, "problem", EXIT_FAILED),
+        ):
+            problem = Problem.of_program("cache", "the cache is full", is_warning=is_warning)
+            node.raft.state_machine().problems = [problem]
+            code, _, err = await cli.run("member", "list", node.address)
+            assert code == expected
+            assert re.search(f"^{word}: .*node 1.*: the cache is full$", err, re.MULTILINE)
 
 
 async def test_member_list_names_the_problems_of_the_cluster(
