@@ -23,7 +23,7 @@ from functools import lru_cache
 from hashlib import blake2b
 from typing import NamedTuple
 
-from raftify.errors import ConfigError
+from raftify.errors import ConfigError, QueryFailed
 from raftify.errors.arguments import short_repr
 
 
@@ -51,6 +51,18 @@ def _owner_of(caller: Caller) -> bytes:
     if caller == ("", True):
         return bytes(8)
     return blake2b(f"{caller.is_administrator} {caller.name}".encode(), digest_size=8).digest()
+
+
+def response_bytes(result: object, handler: str = "start_query") -> bytes:
+    """Return the result of the handler `start_query` or `stream` as bytes, or raise QueryFailed.
+
+    `start_query` sets its result directly on the future of the read. A check at that place would
+    need a callback for each query, so each reader of the future calls this function instead.
+    Frequent readers call it only if the type is not `bytes`.
+    """
+    if isinstance(result, bytes | bytearray | memoryview):
+        return bytes(result)
+    raise QueryFailed(f"`{handler}` of the service returned {type(result).__name__}, not bytes")
 
 
 StartRequest = Callable[[bytes, Caller, float], Awaitable[bytes]]
@@ -91,7 +103,8 @@ class Service:
 
             Set bytes or a RaftifyError on `future`, at once or later. If you do it later, check
             `done()` first: the node fails the future at the deadline and when it stops, and cancels
-            it if the caller has gone. To stop your work then, use `add_done_callback`.
+            it if the caller has gone. To stop your work then, use `add_done_callback`. A result of
+            another type fails the query with QueryFailed.
         stream: `stream(data)` returns an asynchronous iterator of the messages for
             `RaftServiceClient.stream`. Any member calls it, not only the leader.
 

@@ -86,6 +86,7 @@ from raftify.raft.peers import (
     check_node_id,
     reachable_address,
 )
+from raftify.raft.service import response_bytes
 from raftify.raft.sessions import with_owner
 from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.raft.storage.interface import StableStorage
@@ -652,9 +653,9 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         if check_bool("stale", stale):
             node.state.check_loop()
             with node.context.latencies.read.measure():
-                return await node.api.query(question, timeout=timeout, stale=True)
+                return response_bytes(await node.api.query(question, timeout=timeout, stale=True))
         response: bytes = await node.reads.read(question, timeout)
-        return response
+        return response if type(response) is bytes else response_bytes(response)
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Wait until the local state machine has all writes that were acknowledged before the call.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncIterator
 from typing import Any, cast
 
 import pytest
@@ -83,6 +84,37 @@ async def test_another_exception_fails_only_its_call(cluster: SimulatedCluster) 
         assert await client.request(b"a") == b"1"
 
 
+@pytest.mark.parametrize("wrong", ["text", None])
+@simulated(1, machine=Journal)
+async def test_a_result_that_is_not_bytes_fails_alone(
+    cluster: SimulatedCluster, wrong: object
+) -> None:
+    results: dict[bytes, Any] = {b"wrong": wrong, b"bytes": b"a", b"array": bytearray(b"a")}
+
+    async def stream(_data: bytes) -> AsyncIterator[bytes]:
+        yield results[b"array"]
+        yield results[b"wrong"]
+
+    def start_query(data: bytes, future: asyncio.Future[bytes]) -> None:
+        future.set_result(results[data])
+
+    raft = (await cluster.leader()).raft
+    raft.serve(Service(start_query=start_query, stream=stream))
+    message = f"{type(wrong).__name__}, not bytes"
+    async with cluster.client() as client:
+        for caller in (raft, client):
+            for stale in (False, True):
+                queries = (caller.query(data, stale=stale) for data in results)
+                error, *others = await asyncio.gather(*queries, return_exceptions=True)
+                assert isinstance(error, QueryFailed)
+                assert message in str(error)
+                assert [(type(each), each) for each in others] == [(bytes, b"a")] * 2
+        messages = client.stream(b"")
+        assert await anext(messages) == b"a"
+        with pytest.raises(QueryFailed, match=message):
+            await anext(messages)
+
+
 @simulated(1, machine=Journal)
 async def test_a_failing_query_does_not_flood_the_log(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
@@ -133,7 +165,7 @@ async def test_each_handler_is_optional(cluster: SimulatedCluster) -> None:
         assert await client.query(b"?") == b"?"
         with pytest.raises(UnsupportedCommand, match="has no `request`"):
             await client.request(b"a")
-        with pytest.raises(UnsupportedCommand, match="has no `stream`"):
+        with pytest.raises(UnsupportedCommand, match=r"has no `stream`: .* older release"):
             await anext(client.stream(b"0"))
 
 

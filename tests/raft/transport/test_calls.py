@@ -128,6 +128,11 @@ class TestArguments:
         assert await remote.query(b"", timeout=5, stale=True) == b"\x00an answer"
         assert one.node.calls == [("query", b"\xff?", False), ("query", b"", True)]
 
+    async def test_a_result_that_is_not_bytes(self, one: Running, remote: RemoteNode) -> None:
+        one.node.answer = "text"  # type: ignore[assignment]
+        with pytest.raises(errors.QueryFailed, match="returned str, not bytes"):
+            await remote.query(b"?", timeout=20)
+
     async def test_a_result_above_the_limit(self, one: Running, remote: RemoteNode) -> None:
         one.node.answer = bytes(Config().max_grpc_message_bytes)
         with pytest.raises(errors.QueryFailed, match="does not fit into"):

@@ -60,7 +60,7 @@ from raftify.errors import (
 from raftify.raft.node.apply.queries import Query, machine_queries
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.service import Caller, Service, StartQuery, StartRequest
+from raftify.raft.service import Caller, Service, StartQuery, StartRequest, response_bytes
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.wire.records import StreamPart
 
@@ -161,7 +161,9 @@ class ServiceHost:
         """Return the error for a call whose `handler` is missing. It is retryable at the start."""
         if self._service is not None:
             return UnsupportedCommand(
-                f"the service of {self._state.label} has no `{handler}`: check the addresses"
+                f"the service of {self._state.label} has no `{handler}`: that member runs an older "
+                "release of the program, or another program. Wait until it has the new release, or "
+                "check the addresses"
             )
         if self._is_starting:
             return ProposalDropped(f"{self._state.label} is starting, and has no service yet")
@@ -343,7 +345,7 @@ class ServiceHost:
     async def _next(self, stream: _Stream) -> bytes | None:
         """Take the next message from the iterator; return None at its end."""
         try:
-            message = await anext(stream.messages)
+            message = response_bytes(await anext(stream.messages), "stream")
             stream.unread_bytes = len(message)
         except StopAsyncIteration:
             return None

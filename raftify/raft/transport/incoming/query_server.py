@@ -24,8 +24,8 @@ Invariants:
   batch fails with Overloaded. A read also fails with Overloaded if its result exceeds 16 KiB and
   has no room in the budget. The stream continues, unless a client holds three quarters of the
   budget.
-- A result that is too large for a message fails with QueryFailed. An unexpected exception is
-  logged, and the caller does not get its text.
+- A result that is not bytes, or too large for a message, fails with QueryFailed. An unexpected
+  exception is logged, and the caller does not get its text.
 - The end of the stream cancels its reads, and releases all their bytes.
 """
 
@@ -38,6 +38,7 @@ from typing import Any, Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.errors import Overloaded, QueryFailed, RaftifyError, TransportError
+from raftify.raft.service import response_bytes
 from raftify.raft.transport.incoming.budget.accounts import SMALL_BYTES, ClientCall
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.interface import LeaderApi, NodeApi
@@ -177,7 +178,11 @@ class QuerySession(ProposeSession):
                 result = self._error(QueryFailed("the query was cancelled"))
             elif (error := future.exception()) is not None:
                 result = self._error(error)
-            elif len(result := future.result()) <= SMALL_BYTES:
+            elif type(result := future.result()) is not bytes and isinstance(
+                result := self._converted(result), pb.Error
+            ):
+                pass  # the error is the result
+            elif len(result) <= SMALL_BYTES:
                 small += len(result)
             elif len(result) > self._message_limit:
                 result = self._error(_too_large(len(result)))
@@ -189,6 +194,13 @@ class QuerySession(ProposeSession):
         self._count(0, small - freed)
         part.end_queries(len(results) - before)
         self._results_ready.set()
+
+    def _converted(self, result: object) -> bytes | pb.Error:
+        """Return a result that does not have the type `bytes` as bytes, or else its error."""
+        try:
+            return response_bytes(result)
+        except QueryFailed as error:
+            return self._error(error)
 
     def _error(self, error: BaseException) -> pb.Error:
         """Return `error` for the caller. An unexpected exception is logged, and its text hidden."""

@@ -47,6 +47,7 @@ from raftify.errors import OutcomeUnknown, QueryFailed
 from raftify.raft.config import Config
 from raftify.raft.latency import Latencies
 from raftify.raft.peers import Membership
+from raftify.raft.service import response_bytes
 from raftify.raft.transport.connection.channel import payload_limit
 from raftify.raft.transport.interface import CallerRole, LeaderApi, NodeApi, VerifiedCaller
 from raftify.raft.transport.protocol.handshake import validate_unary_message
@@ -208,7 +209,7 @@ async def QUERY(node: NodeApi, request: pb.QueryRequest, timeout: float) -> pb.Q
     result = await node.query(
         request.data, timeout=timeout, stale=request.stale, local=request.local
     )
-    return pb.QueryResponse(result=result)
+    return pb.QueryResponse(result=response_bytes(result))
 
 
 @_rpc("ReadStream", "request_timeout", _READ, is_mutation=False)
