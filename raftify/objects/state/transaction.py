@@ -287,8 +287,8 @@ class StateTransaction(Scope):
     def _report_large(self, name: str, size: int) -> None:
         field = f"{self.definition.name}.{name}"
         text = (
-            f"{field} has {size >> 10} KiB in one record. Each command that "
-            "uses it reads and writes all of it, and it cannot exceed "
+            f"{field} has {size >> 10} KiB in one record. Each command that uses it reads all of "
+            "it, and each change writes all of it. It cannot exceed "
             f"{MAX_TRANSACTION_BYTES >> 20} MiB: declare it as a Table"
         )
         self._large_field = Problem(ProblemKind.LARGE_FIELD, text, is_warning=True, name=field)

@@ -172,6 +172,7 @@ def test_a_large_field_causes_a_warning(store: Store) -> None:
     warning = store.outcome.large_field
     assert warning is not None
     assert warning.text.startswith("Shop.notes has 32 KiB")
+    assert "reads all of it, and each change writes all of it" in warning.text
     assert warning.text.endswith("declare it as a Table")
 
 
