@@ -92,33 +92,46 @@ class AbstractStateMachine(ABC):
     slow call does not delay heartbeats. An `async def` runs on the event loop and must not block,
     because that loop sends the heartbeats. An `async def` costs less per entry, because it needs no
     thread switch. `is_short_entry` gives a plain `def` the same advantage.
+
+    The node sets the attributes `entry_*`, and the program only reads them. The program can set the
+    other attributes. An invalid value of `problems` or `reported_counts` does not stop the node. It
+    becomes a problem that names the attribute.
+
+    Attributes:
+        entry_index: the log index of the entry that `apply` receives, or of the state that
+            `restore` receives. The node sets it before each of these calls, and before `digest`.
+        entry_time: the leader's wall clock when it appended the latest entry of a `Session`, in
+            seconds since the Unix epoch. It is equal on all members and never goes back. Use it for
+            timestamps only.
+        entry_elapsed: the seconds that the leaders have measured up to that entry, with their
+            monotonic clocks. This value can advance more slowly than real time, but never faster.
+            Use it for timeouts.
+        entry_recoveries: how often the data was recovered or restored into a new cluster, up to
+            that entry.
+        entry_is_from_leader: True if the leader's own program proposed the entry that `apply`
+            receives, with `Leadership.append`. Clients cannot do this.
+        program_version: up to 256 bytes that identify the release of the program. Set it before the
+            node is created. The leader sees it in `Leadership.versions`, and prefers a successor
+            with its own version.
+        name_in_errors: replaces the name of this class in error messages, for example if it wraps
+            another class.
+        problems: a list of problems for `raftify-cli status` and the log, such as
+            `[Problem.of_program("cache", "the cache is full")]`. Each needs a different name. To
+            change them, assign another list, because the node reads it on another thread. A
+            snapshot does not contain them, so also set them in `restore`.
+        reported_counts: up to 1,024 integers for `NodeReport.counts`, by name. They must not be
+            negative. To change them, assign another mapping, because the node reads it on another
+            thread.
     """
 
-    #: The log index of the entry that `apply` receives, or of the state that `restore` receives.
-    #: The node sets it before each of these calls, and before `digest`.
     entry_index: int = 0
-    #: The leader's wall clock when it appended the latest entry of a `Session`, in seconds since
-    #: the Unix epoch. It is equal on all members and never goes back. Use it for timestamps only.
     entry_time: float = 0.0
-    #: The seconds that the leaders have measured up to that entry, with their monotonic clocks.
-    #: This value can advance more slowly than real time, but never faster. Use it for timeouts.
     entry_elapsed: float = 0.0
-    #: How often the data was recovered or restored into a new cluster, up to that entry.
     entry_recoveries: int = 0
-    #: True if the leader's own program proposed the entry that `apply` receives, with
-    #: `Leadership.append`. Clients cannot do this.
     entry_is_from_leader: bool = False
-    #: Up to 256 bytes that identify the release of the program. Set it before the node is created.
-    #: The leader sees it in `Leadership.versions`, and prefers a successor with its own version.
     program_version: bytes = b""
-    #: Replaces the name of this class in error messages, for example if it wraps another class.
     name_in_errors: str = ""
-    #: Problems for `raftify-cli status` and the log, such as
-    #: `[Problem.of_program("cache", "the cache is full")]`. Each needs a different name. To change
-    #: them, assign another sequence, because the node reads it on another thread.
     problems: Sequence[Problem] = ()
-    #: Numbers for `NodeReport.counts`, by name. They must not be negative. To change them, assign
-    #: another mapping, because the node reads it on another thread.
     reported_counts: Mapping[str, int] = MappingProxyType({})
 
     @abstractmethod
