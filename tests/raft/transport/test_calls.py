@@ -37,6 +37,7 @@ from raftify.raft.config import Config
 from raftify.raft.peers import InitialRole, Peer, Peers, ReservedId
 from raftify.raft.transport import connect
 from raftify.raft.transport.interface import RemoteNode
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.wire import codec
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
@@ -132,6 +133,9 @@ class TestArguments:
         one.node.answer = "text"  # type: ignore[assignment]
         with pytest.raises(errors.QueryFailed, match="returned str, not bytes"):
             await remote.query(b"?", timeout=20)
+        assert isinstance(remote, GrpcRemoteNode)
+        with pytest.raises(errors.QueryFailed, match="returned str, not bytes"):
+            await remote._query(pb.QueryRequest(), 20)  # the unary call, for other languages
 
     async def test_a_result_above_the_limit(self, one: Running, remote: RemoteNode) -> None:
         one.node.answer = bytes(Config().max_grpc_message_bytes)
