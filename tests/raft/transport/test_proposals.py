@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Any
 
 import grpc
 import pytest
@@ -127,6 +128,17 @@ async def test_each_proposal_has_its_own_error(one: Running, remote: RemoteNode)
     assert "swordfish" not in str(outcomes[2])
     with pytest.raises(RaftifyError, match="cancelled the proposal"):
         await remote.propose(b"cancel", timeout=5)
+
+
+async def test_a_result_that_is_not_bytes_fails_alone(one: Running, remote: RemoteNode) -> None:
+    def on_propose(data: bytes, future: asyncio.Future[Any]) -> None:
+        future.set_result(None if data == b"bad" else data)
+
+    one.node.on_propose = on_propose
+    bad, good = (remote.propose(data, timeout=5) for data in (b"bad", b"good"))
+    with pytest.raises(OutcomeUnknown, match="returned NoneType, not bytes"):
+        await bad
+    assert await good == b"good"
 
 
 async def test_the_timeout_is_sent(one: Running, remote: RemoteNode) -> None:

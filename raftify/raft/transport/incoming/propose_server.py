@@ -279,7 +279,7 @@ class ProposeSession:
         change, before = 0, len(self._results)
         for request in requests:
             request_id, size, future = request
-            result: bytes | BaseException
+            result: object
             if not future.done():
                 future.add_done_callback(partial(self._collect, [request]))
                 continue
@@ -287,7 +287,9 @@ class ProposeSession:
                 result = NodeStopped("the node cancelled the proposal")
             elif (error := future.exception()) is not None:
                 result = error
-            elif len(result := future.result()) > self._message_limit:
+            elif not isinstance(result := future.result(), bytes):
+                result = _not_bytes(result)
+            elif len(result) > self._message_limit:
                 result = _too_large(result)
             elif len(result) <= _PENDING_BYTES + size:
                 # The result fits into the bytes that its proposal held, so it needs no room.
@@ -300,6 +302,7 @@ class ProposeSession:
             if isinstance(result, bytes):
                 self._results.append((request_id, result))
             else:
+                assert isinstance(result, BaseException)
                 self._results.append((request_id, error_to_wire(result)))
                 self._calls.count(result)
         self._count(0, change)
@@ -353,6 +356,11 @@ class ProposeSession:
 def _is_small(items: Sequence[pb.ProposeItem]) -> bool:
     """Return True for a batch that is accepted also without room, such as one lease renewal."""
     return len(items) * _PENDING_BYTES <= SMALL_BYTES >= sum(len(item.data) for item in items)
+
+
+def _not_bytes(result: object) -> OutcomeUnknown:
+    """Return the error for a `Service` that has set another type on the future of a request."""
+    return OutcomeUnknown(f"`request` of the service returned {type(result).__name__}, not bytes")
 
 
 def _too_large(result: bytes) -> OutcomeUnknown:
