@@ -63,8 +63,9 @@ def conf_change(
 ) -> ConfChangeV2:
     """Return one change that adds voters and learners and removes nodes.
 
-    A learner in `add` becomes a voter, and a voter in `add_learners` a learner. A change of more
-    than one voter uses a joint configuration (thesis section 4.3).
+    A learner in `add` becomes a voter. A voter in `add_learners` becomes a learner, unless it is
+    given as a `Peer` with the initial role LEARNER. A change of more than one voter uses a joint
+    configuration (thesis section 4.3).
 
     Raises:
         ConfigError: the change is empty, has an id twice, or an id or address is invalid.
@@ -374,6 +375,9 @@ class MembershipChanges(ABC):
     ) -> Membership:
         """Add a learner, which receives the log and does not vote; return the membership.
 
+        A node that is a voter already remains a voter, so the call can be repeated after the
+        promotion. `change_config` demotes a voter.
+
         Args:
             address: `host:port` of the node, which should be running.
             metadata: any bytes about the node, replicated with the membership.
@@ -388,7 +392,7 @@ class MembershipChanges(ABC):
         timeout = self._change_timeout(timeout)
         deadline = Deadline(timeout)
         check_bool("blocking", blocking)
-        peer = Peer(node_id, address, metadata=metadata)
+        peer = Peer(node_id, address, metadata=metadata, initial_role=InitialRole.LEARNER)
         membership = await self.change_config(
             add_learners=[peer], if_index=if_index, timeout=timeout
         )
@@ -437,7 +441,8 @@ class MembershipChanges(ABC):
     ) -> Membership:
         """Add several members in one change. They become voters, except those with role LEARNER.
 
-        Use it if an operator adds the nodes. A node that adds itself uses `join_cluster`.
+        Use it if an operator adds the nodes. A node that adds itself uses `join_cluster`. A node
+        that is a voter already remains a voter.
 
         Raises:
             ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
@@ -473,6 +478,8 @@ class MembershipChanges(ABC):
         Args:
             change: a `ConfChangeV2`, instead of `add`, `add_learners`, `remove` and `transition`.
             peers: addresses of the new nodes in `change`.
+            add_learners: new learners, and voters to demote. A voter that is given as a `Peer` with
+                the initial role LEARNER is not demoted, because that role is for new members.
             force: promote learners regardless of their lag, and remove voters even if the remaining
                 active voters cannot form a quorum.
             if_index: the `Membership.index` that the caller has read. If the membership has changed

@@ -98,7 +98,9 @@ async def test_all_steps_of_a_change_share_one_deadline() -> None:
         assert all(timeout <= 3 for node in cluster.nodes.values() for timeout in node.timeouts)
         (change,) = cluster.changes
         assert change.changes == (ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 4),)
-        assert decode_peers(change.context) == (Peer(4, "10.0.0.4:60061", metadata=b"rack 7"),)
+        assert decode_peers(change.context) == (
+            Peer(4, "10.0.0.4:60061", metadata=b"rack 7", initial_role=InitialRole.LEARNER),
+        )
         await client.add_learner(5, "10.0.0.5:60061", blocking=False)
         assert cluster.calls("wait_for_member") == [0, 1, 0]
 

@@ -12,6 +12,8 @@ changes. They have no side effects; `changes.py` calls most of them, and propose
   that member joins again with a new id.
 - It rewrites the change of a joining node (`Peer.is_joining`). A repeated join does not demote a
   node that is a voter by now. An earlier, unfinished join of the same machine is removed.
+- It drops the addition of a voter whose `Peer.initial_role` is LEARNER. `add_learner` sends such a
+  peer, and must not demote a voter.
 - It fills empty fields of the peers from the membership, and returns None if nothing would change.
 
 `force=True` skips the following four functions. A member is *active* unless the leader has had no
@@ -60,7 +62,8 @@ _MAX_ID_STEP: Final = 1 << 32
 def normalize_conf_change(change: ConfChangeV2, membership: Membership) -> ConfChangeV2 | None:
     """Return `change` as it is to be proposed, or None if it would have no effect.
 
-    The result has complete peers, and `_for_joining_nodes` can add or drop parts of it.
+    The result has complete peers. `_keep_voters` can drop parts of it, and `_for_joining_nodes` can
+    add or drop parts.
 
     Raises:
         ConfChangeRejected: the change is not possible in the current membership.
@@ -74,7 +77,7 @@ def normalize_conf_change(change: ConfChangeV2, membership: Membership) -> ConfC
         if single.change_type is not ConfChangeType.REMOVE_NODE:
             _check_added_node(single.node_id, peers.get(single.node_id), membership)
     _check_addresses(peers.values(), membership)
-    change = _for_joining_nodes(change, peers.values(), membership)
+    change = _for_joining_nodes(_keep_voters(change, membership), peers.values(), membership)
     if not voters_after(change, membership):
         raise ConfChangeRejected(
             "the change would leave no voter: add one in the same change; to stop the last node "
@@ -94,7 +97,46 @@ def voters_after(change: ConfChangeV2, membership: Membership) -> set[int]:
             voters.add(single.node_id)
         else:
             voters.discard(single.node_id)
-    return voters
+    return voters | {peer.node_id for peer in _voters_added_as_learners(change, membership)}
+
+
+def _voters_added_as_learners(change: ConfChangeV2, membership: Membership) -> list[Peer]:
+    """Return the peers that `change` adds with the initial role LEARNER, and that vote already.
+
+    The initial role applies only to a new member, so these nodes remain voters. A demotion has only
+    the id of the voter, or a peer with the default role.
+    """
+    as_learners = {
+        single.node_id
+        for single in change.changes
+        if single.change_type is ConfChangeType.ADD_LEARNER_NODE
+        and single.node_id in membership.conf_state.voters
+    }
+    return [
+        peer
+        for peer in added_peers(change)
+        if peer.node_id in as_learners and peer.initial_role is InitialRole.LEARNER
+    ]
+
+
+def _keep_voters(change: ConfChangeV2, membership: Membership) -> ConfChangeV2:
+    """Return `change` without the additions of `_voters_added_as_learners`.
+
+    Raises:
+        ConfChangeRejected: a voter has another address or other metadata than in `change`. The
+            caller probably means a new node, and has given it an id that is in use.
+    """
+    kept = {peer.node_id: peer for peer in _voters_added_as_learners(change, membership)}
+    for node_id, peer in kept.items():
+        known = membership.peers[node_id]
+        is_same = peer.address == known.address and peer.metadata in (b"", known.metadata)
+        if not is_same and not peer.is_joining:
+            raise ConfChangeRejected(
+                f"{label_of(membership, node_id, with_address=True)} is a voter already, with "
+                "another address or other metadata: give a new node a new id, or change the "
+                "address with set_peers"
+            )
+    return replace(change, changes=tuple(s for s in change.changes if s.node_id not in kept))
 
 
 def _check_added_node(node_id: int, peer: Peer | None, membership: Membership) -> None:
@@ -260,6 +302,9 @@ def _is_already_applied(
 
 def _merge_known_fields(peer: Peer, membership: Membership) -> Peer:
     """Return `peer`, with empty fields taken from the membership."""
+    if not peer.is_joining:
+        # The membership keeps the initial role only during a join.
+        peer = replace(peer, initial_role=InitialRole.VOTER)
     known = membership.peers.get(peer.node_id)
     if known is None:
         return peer
