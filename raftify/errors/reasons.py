@@ -21,6 +21,9 @@ class ErrorReason(StrEnum):
 
     #: OutcomeUnknown: the request of a session has run, but the cluster no longer has its result.
     RESULT_DROPPED = "result dropped"
+    #: OutcomeUnknown: a leader has added the new voters of a change as learners, and could not
+    #: execute the rest. The caller sends the change again, usually to the next leader.
+    CHANGE_INTERRUPTED = "change interrupted"
     #: The node runs the coordination service, and the request is for another state machine.
     COORDINATION_SERVICE = "coordination service"
     #: PeerUnreachable: the server accepted the connection, and closed it during the TLS handshake.

@@ -19,7 +19,8 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext
 from functools import partial
 from typing import TypeVar, cast
 
@@ -31,9 +32,17 @@ from raftify.core.types import (
     ConfChangeV2,
     ConfState,
 )
-from raftify.errors import ConfigError, LocalApplyPending, NotLeader
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    LocalApplyPending,
+    NotLeader,
+    OutcomeUnknown,
+    Rejected,
+)
 from raftify.errors.arguments import as_list, check_bool
-from raftify.errors.timeouts import naming_timeout
+from raftify.errors.reasons import ErrorReason
+from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
 from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import BLOCK_WARNING
 from raftify.raft.peers import (
@@ -201,6 +210,21 @@ def _check(changes: list[ConfChangeSingle]) -> None:
     check_ids(single.node_id for single in changes)
 
 
+@contextmanager
+def _after_step(done: str, timeout: float) -> Iterator[None]:
+    """Turn a `Rejected` of the block into OutcomeUnknown, because an earlier step had an effect.
+
+    Args:
+        done: says what the earlier step has changed.
+        timeout: the seconds of the whole call, which the messages name.
+    """
+    try:
+        with naming_timeout(timeout):
+            yield
+    except Rejected as error:
+        raise OutcomeUnknown(f"{done}, but the rest of the call failed: {error}") from error
+
+
 T = TypeVar("T")
 
 
@@ -219,8 +243,8 @@ class MembershipChanges(ABC):
         NoLeader: no leader accepted the change within `timeout` seconds.
         OutcomeUnknown (also as DeadlineExceeded): the change may or may not take effect.
 
-    A new voter needs several steps. If the leader is lost between them, the completed steps stay,
-    also if the call raises NoLeader or the next leader rejects it. Check the members.
+    Some calls need several steps, for example the addition of a voter. If a later step fails, the
+    completed steps stay, and the call raises OutcomeUnknown. Check the members, or repeat the call.
     """
 
     #: The certificates of the caller.
@@ -306,14 +330,17 @@ class MembershipChanges(ABC):
         """
         remaining = partial(Deadline(timeout).remaining, minimum=0.001)
         pending: LocalApplyPending | None = None
+        has_changed = False  # an earlier round has sent a change that is not empty
 
         async def execute(change: ConfChangeV2) -> Membership:
             # LocalApplyPending means that the whole call has taken effect. So the error is kept,
             # and raised only if this step was the last one.
-            nonlocal pending
+            nonlocal pending, has_changed
             pending = None
+            step = _after_step("the voters were changed", timeout) if has_changed else nullcontext()
+            has_changed = has_changed or bool(change.changes)
             try:
-                with naming_timeout(timeout):
+                with step, naming_timeout(timeout):
                     return await self.change_config(change, force=force, timeout=remaining())
             except LocalApplyPending as error:
                 pending = error
@@ -397,8 +424,20 @@ class MembershipChanges(ABC):
             add_learners=[peer], if_index=if_index, timeout=timeout
         )
         if blocking:
-            with naming_timeout(timeout):
-                await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
+            is_voter = node_id in membership.conf_state.voters
+            done = (
+                f"node {node_id} {'is a voter already' if is_voter else 'was added as a learner'}"
+            )
+            try:
+                with _after_step(done, timeout):
+                    await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
+            except DeadlineExceeded as error:
+                late = DeadlineExceeded(
+                    f"{done}, but has not caught up: {without_timeout(error)}. Check that the node "
+                    f"is running, has the id {node_id} and the address {address}, and is not a "
+                    "member of another cluster"
+                )
+                raise name_timeout(late, timeout) from error
         return membership
 
     async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:
@@ -502,13 +541,34 @@ class MembershipChanges(ABC):
             wanted = ConfChangeV2(wanted.transition, wanted.changes, encode_peers(named))
         check_bool("force", force)
         expected = _checked_index(if_index)
-        return await self._ask_leader(
+        return await self._send_change(
             lambda leader, remaining: leader.change_config(
                 wanted, timeout=remaining, force=force, if_index=expected
             ),
-            timeout=self._change_timeout(timeout),
-            what="the configuration change",
+            self._change_timeout(timeout),
         )
+
+    async def _send_change(
+        self, request: Callable[[NodeApi, float], Awaitable[Membership]], timeout: float
+    ) -> Membership:
+        """Send a change to the leader, and again if that leader has executed only the first step.
+
+        For example, a change replaces the leader by a new node. The leader adds the node and
+        transfers its leadership, and the next leader removes the former one.
+        """
+        deadline = Deadline(timeout)
+        send = partial(self._ask_leader, request, what="the configuration change")
+        is_repetition = False
+        while True:
+            try:
+                if not is_repetition:
+                    return await send(timeout=timeout)
+                with _after_step("the new members were added", timeout):
+                    return await send(timeout=deadline.remaining(minimum=0.001))
+            except OutcomeUnknown as error:
+                if error.reason is not ErrorReason.CHANGE_INTERRUPTED or not deadline.remaining():
+                    raise
+                is_repetition = True
 
     async def block_machines(
         self, names: Iterable[str], *, unblock: bool = False, timeout: float | None = None

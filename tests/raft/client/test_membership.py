@@ -68,7 +68,7 @@ async def test_a_late_local_apply_of_an_intermediate_step_is_not_reported() -> N
     async with cluster.client() as client:
         cluster.nodes[1].script.append(LocalApplyPending("late", result=joint))
         cluster.nodes[1].script.append(ConfChangeRejected("the second step failed"))
-        with pytest.raises(ConfChangeRejected):
+        with pytest.raises(OutcomeUnknown, match=r"voters were changed, but .* second step failed"):
             await client.change_membership({1, 2})
         cluster.nodes[1].script.append(LocalApplyPending("late", result=joint))
         cluster.nodes[1].script.append(LocalApplyPending("late", result=final))

@@ -11,8 +11,8 @@ Example: a caller replaces voter 3 by the new node 4.
 2. It waits until node 4 has caught up and `JoiningMembers` has promoted it. If the caller has
    requested a joint configuration, node 4 remains a learner until step 3.
 3. It checks and proposes the rest of the change. If that removes the leader's own vote, it first
-   tries to transfer its leadership. If that succeeds, the call fails with NotLeader, and the caller
-   repeats it at the new leader.
+   tries to transfer its leadership. If that succeeds, the call fails with the reason
+   CHANGE_INTERRUPTED (without step 1: NotLeader), and the caller repeats it at the new leader.
 4. It returns when the new membership is on its disk. Because voter 3 is removed, it also waits
    until a majority of the remaining voters has persisted the change (`VoterRemoval`).
 
@@ -32,8 +32,8 @@ Invariants:
 - The last checks and the proposal are one call on the task of RaftLoop, so the membership cannot
   change between them.
 - A configuration change without an effect appends no entry, so a caller can repeat a change.
-- Step 1 is not undone if a later step fails or times out. So a later ConfChangeRejected reaches the
-  caller as OutcomeUnknown.
+- Step 1 is not undone if a later step fails or times out. So each later `Rejected`, which would
+  promise that the call had no effect, reaches the caller as OutcomeUnknown.
 """
 
 from __future__ import annotations
@@ -51,7 +51,11 @@ from raftify.errors import (
     DeadlineExceeded,
     JoinRejected,
     OutcomeUnknown,
+    Overloaded,
+    Rejected,
+    is_retryable,
 )
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import timed_out
 from raftify.raft.node.loop.conf_applier import ConfChangeApplier
 from raftify.raft.node.loop.quota import StorageQuota
@@ -153,10 +157,11 @@ class MembershipService:
                 for i in ids:
                     await self.wait_for_member(i, timeout=deadline.remaining())
             return await self.execute_change(change, timeout=deadline.remaining())
-        except ConfChangeRejected as error:
+        except Rejected as error:
+            is_temporary = is_retryable(error) or isinstance(error, Overloaded)
             raise OutcomeUnknown(
                 f"the new members were added, but the rest of the change was rejected: {error}"
-            ) from error
+            ).with_reason(ErrorReason.CHANGE_INTERRUPTED if is_temporary else None) from error
 
     async def _wait_for_promotion(self, ids: Sequence[int], timeout: float) -> None:
         """Wait until `JoiningMembers` has promoted the learners `ids`."""

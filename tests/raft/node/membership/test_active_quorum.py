@@ -19,7 +19,8 @@ from raftify.core.types import (
 from raftify.errors import ConfChangeRejected, NodeRemoved, OutcomeUnknown, RaftifyError
 from raftify.raft.node.membership.checks import check_active_quorum
 from raftify.raft.peers import Membership, Peer
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
+from tests.support.machines import Tally
 from tests.support.simulation import membership, simulated
 
 ADD, LEARN, REMOVE = (
@@ -291,3 +292,41 @@ async def test_a_rejection_after_the_first_step_is_an_unknown_outcome(
     with pytest.raises(OutcomeUnknown, match=r"new members were added, but .* was inactive"):
         await changing
     assert membership(leader).conf_state.voters == (1, 2, 3, new.id)
+
+
+@pytest.mark.parametrize("cause", ["the leader loses its quorum", "the learner is removed"])
+def test_no_error_after_the_first_step_is_a_rejection(cause: str) -> None:
+    """A repetition of the change ends with NoLeader, or with JoinRejected."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.start(3)
+        leader, rest = await others(cluster)
+        changing = asyncio.ensure_future(leader.raft.change_config(add={9: "new:1"}, timeout=30))
+        await cluster.until(lambda: bool(membership(leader).conf_state.learners))
+        await asyncio.sleep(1)  # virtual time, in which the first step ends
+        if cause == "the learner is removed":
+            await leader.raft.change_config(remove=[9])
+            await leader.raft.transfer_leader(rest[0].id)
+        else:
+            for node in rest:
+                node.crash()
+        with pytest.raises(OutcomeUnknown, match="new members were added, but"):
+            await changing
+
+    simulate(scenario, machine=Tally)
+
+
+@simulated()
+async def test_the_next_leader_completes_the_replacement_of_a_leader(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, rest = await others(cluster)
+    new = cluster.new_machine()
+    ticket = await cluster.ticket(new, leader)
+    new.start(ticket.reserved_id)
+    cluster.nodes[new.id] = new
+    async with cluster.client() as client:
+        after = await client.change_config(
+            add={new.id: new.address}, add_learners=[leader.id], timeout=30
+        )
+    assert set(after.conf_state.voters) == {new.id, *(node.id for node in rest)}

@@ -29,3 +29,25 @@ async def test_a_voter_remains_a_voter(cluster: SimulatedCluster) -> None:
     demoted = await leader.raft.change_config(add_learners={other.id: other.address})
     assert demoted.conf_state.learners == (other.id,)
     assert (await leader.raft.add_learner(other.id, other.address)).index == demoted.index
+
+
+@simulated()
+async def test_a_timeout_says_what_to_check(cluster: SimulatedCluster) -> None:
+    expected = (
+        r"node 9 was added as a learner, but .* within 5 s.* is running, has the id 9 and the "
+        "address absent:1, and is not a member of another cluster"
+    )
+    async with cluster.client() as client:
+        for caller in (client, (await cluster.leader()).raft):
+            with pytest.raises(DeadlineExceeded, match=expected):
+                await caller.add_learner(9, "absent:1", timeout=5)
+
+
+@simulated()
+async def test_a_rejection_during_the_wait_is_an_unknown_outcome(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    adding = asyncio.ensure_future(leader.raft.add_learner(9, "absent:1", timeout=30))
+    await cluster.until(lambda: bool(membership(leader).conf_state.learners))
+    await leader.raft.change_config(remove=[9])
+    with pytest.raises(OutcomeUnknown, match=r"was added as a learner, but .* is not a member"):
+        await adding
