@@ -20,7 +20,7 @@ import asyncio
 import logging
 import socket
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any, Final
 
@@ -62,11 +62,18 @@ def server_options(*, idle_seconds: float) -> dict[str, Any]:
 
 @asynccontextmanager
 async def listen(
-    server: web.Server, address: Address, tls: TlsConfig | None, limit: int, *, evict: bool = False
+    server: web.Server,
+    address: Address,
+    tls: TlsConfig | None,
+    limit: int,
+    *,
+    evict: bool = False,
+    check: Callable[[list[str]], object] | None = None,
 ) -> AsyncIterator[None]:
     """Serve at most `limit` connections inside the block. Raises ConfigError or AddressInUse.
 
     At the limit, a new connection is closed. With `evict`, the oldest one is closed instead.
+    `check` gets the resolved addresses before a port is opened, and can raise an error.
     """
     if sys.platform == "win32" and isinstance(tls, SecretTls):  # `tls._pipe_with` needs /dev/fd
         raise ConfigError(
@@ -76,7 +83,10 @@ async def listen(
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_close, server)
         try:
-            for own in map(Address, dict.fromkeys(await resolve_own_address(address))):
+            resolved = await resolve_own_address(address)
+            if check is not None:
+                check(resolved)
+            for own in map(Address, dict.fromkeys(resolved)):
                 family = socket.AF_INET6 if ":" in own.host else socket.AF_INET
                 listener = socket.create_server((own.host.strip("[]"), own.port), family=family)
                 stack.enter_context(listener).settimeout(0)

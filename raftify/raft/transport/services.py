@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, Final
 
 from raftify.raft.config import Config
@@ -91,4 +92,6 @@ def serve_gateway(
     check_protected(config, [address])
     options = server_options(idle_seconds=_IDLE_TIMEOUT)
     server = web.Server(handle, max_headers=32, max_field_size=2048, **options)
-    return listen(server, address, config.tls, max_connections(config))
+    # Check the resolved addresses, too, because even `localhost` can refer to a public address.
+    check = partial(check_protected, config)
+    return listen(server, address, config.tls, max_connections(config), check=check)

@@ -6,6 +6,7 @@ import asyncio
 import os
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -25,9 +26,17 @@ from raftify import (
 )
 from raftify.cli.main import EXIT_OK, main
 from raftify.core.types import Message, MessageType
-from raftify.errors import CertificateRejected, DeadlineExceeded, PeerUnreachable, PermissionDenied
+from raftify.errors import (
+    CertificateRejected,
+    ConfigError,
+    DeadlineExceeded,
+    PeerUnreachable,
+    PermissionDenied,
+)
 from raftify.raft.config.secret import HOLDER_NAME, generate_secret
+from raftify.raft.peers import Address
 from raftify.raft.transport.connection.authority import issue_from_secret
+from raftify.raft.transport.services import serve_gateway
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address, free_port
@@ -225,6 +234,16 @@ async def test_an_open_gateway_makes_a_node_on_loopback_insecure(
     async with serve(**options), create_client(options["cluster"]) as client:
         assert (await client.inspect()).security == "insecure"
     assert f"anyone who reaches {gateway}" in caplog.text
+
+
+async def test_a_gateway_needs_protection_if_localhost_is_a_public_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    resolve = AsyncMock(return_value=["192.0.2.1:2379"])
+    monkeypatch.setattr("raftify.raft.transport.http_listener.resolve_own_address", resolve)
+    with pytest.raises(ConfigError, match=r"anyone who reaches 192\.0\.2\.1:2379"):
+        async with serve_gateway(AsyncMock(), Address("localhost:2379"), Config()):
+            pass
 
 
 @pytest.mark.parametrize("name", ["member.raftify", HOLDER_NAME, "alice.admin.raftify"])
