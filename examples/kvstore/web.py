@@ -81,10 +81,12 @@ class KvApi:
 
     async def write(self, request: Request) -> Response:
         command = parse_write(await read_json(request))
+        self._check_has_cluster()
         return result_response(await self._session.propose(command, timeout=timeout_of(request)))
 
     async def session(self, request: Request) -> Response:
         """Open a session for an HTTP client that repeats its writes, possibly at another node."""
+        self._check_has_cluster()
         command = Command("Open")
         return result_response(await self._session.propose(command, timeout=timeout_of(request)))
 
@@ -95,6 +97,7 @@ class KvApi:
     async def linearizable_read(self, request: Request) -> Response:
         """Return a value that includes all writes acknowledged before the request."""
         key = parse_key(await read_json(request))
+        self._check_has_cluster()
         try:
             await self._raft.read_index(timeout=timeout_of(request))
         except OutcomeUnknown as error:
@@ -112,6 +115,7 @@ class KvApi:
     async def add_learner(self, request: Request) -> Response:
         """Add a node that receives the log and does not vote. Respond when it has caught up."""
         peer = parse_peer(await read_json(request))
+        self._check_has_cluster()
         membership = await self._raft.add_learner(
             peer.node_id, peer.address, metadata=peer.metadata, timeout=timeout_of(request)
         )
@@ -120,6 +124,7 @@ class KvApi:
     async def change_membership(self, request: Request) -> Response:
         """Replace the set of voters."""
         voters = parse_node_ids(await read_json(request))
+        self._check_has_cluster()
         try:
             membership = await self._raft.change_membership(voters, timeout=timeout_of(request))
         except ConfChangeRejected:
@@ -129,12 +134,24 @@ class KvApi:
 
     async def transfer_leader(self, request: Request) -> Response:
         node_id = parse_node_id(await read_json(request))
+        self._check_has_cluster()
         try:
             await self._raft.transfer_leader(node_id, timeout=timeout_of(request))
         except RaftifyError:
             self._check_members({node_id})
             raise
         return JSONResponse({"current_leader": node_id})
+
+    def _check_has_cluster(self) -> None:
+        """Fail at once if this node waits for /init or /add-learner.
+
+        The status is 503, so that a client tries another node.
+        """
+        if not self._raft.get_peers() and not self._raft.get_leader_id():
+            raise NoLeader(
+                "this node has no cluster yet: create one with /init on the first node, or add "
+                "this node with /add-learner on a member"
+            )
 
     def _check_members(self, node_ids: set[int]) -> None:
         """Respond with status 400 if a request failed because it contains unknown node ids."""

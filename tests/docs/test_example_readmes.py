@@ -35,6 +35,8 @@ RESPONSES = {
 
 #: A section of the README of kvstore. It has its own nodes.
 MANUAL_START = re.compile(r"(?ms)^## Start the nodes manually.*?(?=^## )")
+#: The next section, which continues with the nodes of the manual start.
+REPAIR = re.compile(r"(?ms)^## Repair a manual start.*?(?=^## )")
 
 
 def readme(example: str) -> str:
@@ -63,8 +65,11 @@ async def three_nodes(text: str, example: str, folder: Path) -> AsyncIterator[No
         yield
 
 
-async def run_curl(request: str) -> str:
-    """Return the response. For a stream (option -N), return only the first line."""
+async def run_curl(request: str, *, fails: bool = False) -> str:
+    """Return the response. For a stream (option -N), return only the first line.
+
+    With `fails`, the request must end with an error.
+    """
     curl = await asyncio.create_subprocess_exec(
         "curl", "--silent", "--fail-with-body", "--max-time", "60", *shlex.split(request),
         stdout=asyncio.subprocess.PIPE,
@@ -76,7 +81,7 @@ async def run_curl(request: str) -> str:
         await curl.communicate()
         return line.decode()
     output, _ = await curl.communicate()
-    assert curl.returncode == 0, (request, output)
+    assert bool(curl.returncode) == fails, (request, output)
     return output.decode()
 
 
@@ -90,7 +95,7 @@ async def test_the_commands_work(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    text = MANUAL_START.sub("", readme(example))
+    text = REPAIR.sub("", MANUAL_START.sub("", readme(example)))
     requests = re.findall(r"^    curl (.*)$", text, re.MULTILINE)
     async with three_nodes(text, example, tmp_path):
         for request, response in zip(requests, RESPONSES[example], strict=True):
@@ -121,6 +126,54 @@ async def test_the_manual_start_of_kvstore_prints_what_the_readme_shows(tmp_path
         addresses = re.findall(r"--http-addr (\S+)", text)
         nodes = json.loads(await run_curl(f"http://{addresses[2]}/list-nodes"))
         assert [node["http_addr"] for node in nodes.values()] == addresses
+
+
+@pytest.mark.real
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(shutil.which("curl") is None, reason="the READMEs use curl")
+async def test_the_repairs_of_kvstore_work(tmp_path: Path) -> None:
+    whole = readme("kvstore")
+    text = MANUAL_START.findall(whole)[0] + REPAIR.findall(whole)[0]
+    nodes = re.findall(r"^    \.venv/bin/python (.*)$", text, re.MULTILINE)
+    steps = re.findall(r"^    curl (.*)\n    # (.*)$", text, re.MULTILINE)
+    assert len(steps) == text.count("    curl ")
+    init, add_second, add_third, promote, write, read, remove_third, *add_fourth = steps
+    (remove_fifth,) = re.findall(r"^    \.venv/bin/raftify-cli (.*)$", text, re.MULTILINE)
+    first, second, *_ = re.findall(r"--http-addr (\S+)", text)
+
+    async def run(*requests: tuple[str, str]) -> None:
+        for request, response in requests:
+            assert await run_curl(f"{request}?timeout=30") == response
+
+    @contextlib.asynccontextmanager
+    async def running(node: str) -> AsyncIterator[None]:
+        """Run a node inside the block, and then delete its folder."""
+        async with program(*shlex.split(node), cwd=tmp_path, PYTHONPATH=str(TOP)) as process:
+            await read_until(process, "serves HTTP")
+            yield
+        address = re.findall(r"--raft-addr (\S+)", node)[0]
+        shutil.rmtree(tmp_path / "logs" / f"kvstore-{address.replace(':', '-')}")
+
+    async def fail(request: str, message: str) -> None:
+        assert message in await run_curl(request, fails=True)
+
+    async with running(nodes[0]):
+        await fail(add_second[0], "no cluster yet: create one with /init")
+        async with running(nodes[1]):
+            await fail(write[0], "no cluster yet: create one with /init")
+            await run(init, (init[0].replace(first, second), '{"voters":[2],"learners":[]}'))
+            await fail(f"{add_second[0]}?timeout=3", "not a member of another cluster")
+        async with running(nodes[1]):
+            async with running(nodes[2]):
+                await run(add_second, add_third, promote, write)
+                await run((add_second[0], promote[1]), (add_third[0], promote[1]))
+            await run(remove_third)
+            async with running(nodes[3]):
+                await run(*add_fourth, read)
+                mistake = f"""-d '[5, "127.0.0.1:1"]' http://{first}/add-learner?timeout=3"""
+                await fail(mistake, "node 5 was added as a learner")
+                assert await asyncio.to_thread(raftify_cli, shlex.split(remove_fifth)) == 0
+                await run(add_fourth[-1])
 
 
 @pytest.mark.long
