@@ -10,9 +10,12 @@ is PeerUnreachable, and the caller can repeat the query. For a proposal, the err
 OutcomeUnknown, because the node may have received the request.
 
 gRPC reports the cause of a failed connection only as text. `classify_connection_error` matches that
-text against known patterns, and returns an error that tells the operator what to check. `write`,
-`finish_writing` and `final_status` keep the status of a stream that the other end has ended during
-a write, which grpc.aio would lose.
+text against known patterns, and returns an error that tells the operator what to check.
+`classify_socket_error` returns the same errors for a connection that raftify has made without gRPC.
+It uses the class and the code of Python's exception.
+
+`write`, `finish_writing` and `final_status` keep the status of a stream that the other end has
+ended during a write, which grpc.aio would lose.
 
 Invariant: if the connection fails during a call that can change something (`is_mutation`),
 `error_of_call` never returns an error that promises that the request had no effect.
@@ -21,7 +24,10 @@ Invariant: if the connection fails during a call that can change something (`is_
 from __future__ import annotations
 
 import asyncio
+import errno
 import re
+import socket
+import ssl
 from typing import Final, Protocol, TypeAlias, TypeVar
 
 import grpc
@@ -243,29 +249,24 @@ _NAME: Final = re.compile(
 _NO_TLS: Final = re.compile(r"WRONG_VERSION_NUMBER|HTTP_REQUEST")
 _HANDSHAKE: Final = re.compile(r"(?:ssl|tls) handshake failed.*", re.IGNORECASE)
 _CLOSED: Final = re.compile(r"socket closed|connection reset|broken pipe|EOF", re.IGNORECASE)
-#: gRPC's texts for network errors, and their meaning for an operator.
+#: The causes of network errors, in the words for an operator.
+_NOT_RUNNING: Final = "no program listens on that port: the node is not running"
+_NO_ROUTE: Final = "the machine or the network is down"
+_NO_RESPONSE: Final = "no response: the machine is down, or a firewall drops the packets"
+_UNRESOLVED: Final = "the host name cannot be resolved: check the name and the name server"
+#: gRPC's texts for network errors, and their causes.
 _CAUSES: Final = (
-    (
-        re.compile(r"connection refused", re.IGNORECASE),
-        "no program listens on that port: the node is not running",
-    ),
-    (
-        re.compile(r"no route to host|(?:network|host) is (?:unreachable|down)", re.IGNORECASE),
-        "the machine or the network is down",
-    ),
-    (
-        re.compile(r"time(?:d )?out|deadline exceeded", re.IGNORECASE),
-        "no response: the machine is down, or a firewall drops the packets",
-    ),
-    (
-        re.compile(r"errors? resolving|lookup failed|name not found|DNS", re.IGNORECASE),
-        "the host name cannot be resolved: check the name and the name server",
-    ),
-    (
-        re.compile(r"HTTP/2|http1"),
-        "another program listens there, which does not use gRPC",
-    ),
+    (re.compile(r"connection refused", re.I), _NOT_RUNNING),
+    (re.compile(r"no route to host|(?:network|host) is (?:unreachable|down)", re.I), _NO_ROUTE),
+    (re.compile(r"time(?:d )?out|deadline exceeded", re.I), _NO_RESPONSE),
+    (re.compile(r"errors? resolving|lookup failed|name not found|DNS", re.I), _UNRESOLVED),
+    (re.compile(r"HTTP/2|http1"), "another program listens there, which does not use gRPC"),
 )
+#: Values of `ssl.SSLCertVerificationError.verify_code`. OpenSSL calls them X509_V_ERR_*.
+_CERT_HAS_EXPIRED: Final = 10
+_UNABLE_TO_GET_ISSUER_CERT_LOCALLY: Final = 20
+_HOSTNAME_MISMATCH: Final = 62
+_IP_ADDRESS_MISMATCH: Final = 64
 
 
 def classify_connection_error(
@@ -287,42 +288,100 @@ def classify_connection_error(
                 f"cannot connect to {where}: it closed the connection immediately ({details})"
             )
         return _unreachable(where, details)
-    if isinstance(tls, SecretTls) and _VERIFY.search(details):
+    if verify := _VERIFY.search(details):
+        # Old versions of gRPC do not give a reason.
+        reason = verify[1].strip() or "it has expired, or another authority signed it"
+        return _invalid_certificate(
+            where,
+            tls,
+            reason,
+            has_expired="certificate has expired" in reason,
+            has_unknown_issuer="local issuer" in reason,
+        )
+    if _NAME.search(details):
+        return _wrong_name(where, tls, name)
+    if _NO_TLS.search(details):
+        return _server_without_tls(where, tls)
+    if handshake := _HANDSHAKE.search(details):
+        return CertificateRejected(f"the TLS handshake with {where} failed: {handshake[0]}")
+    if _CLOSED.search(details):
+        return _closed_in_handshake(where, tls, details)
+    return _unreachable(where, details)
+
+
+def classify_socket_error(
+    error: OSError | ValueError, where: str, tls: TlsConfig, *, name: str = ""
+) -> PeerUnreachable | CertificateRejected:
+    """Return a typed error with the cause of a failed TLS connection of asyncio.
+
+    `where` and `name` have the same meaning as in `classify_connection_error`.
+    """
+    cause = str(error)
+    match error:
+        case ssl.SSLCertVerificationError(verify_code=code):
+            if code in (_HOSTNAME_MISMATCH, _IP_ADDRESS_MISMATCH):
+                return _wrong_name(where, tls, name)
+            return _invalid_certificate(
+                where,
+                tls,
+                error.verify_message,
+                has_expired=code == _CERT_HAS_EXPIRED,
+                has_unknown_issuer=code == _UNABLE_TO_GET_ISSUER_CERT_LOCALLY,
+            )
+        case ssl.SSLError(reason="WRONG_VERSION_NUMBER" | "HTTP_REQUEST"):
+            return _server_without_tls(where, tls)
+        case ConnectionRefusedError():
+            cause = _NOT_RUNNING
+        case ConnectionError() | ssl.SSLEOFError() | ssl.SSLZeroReturnError():
+            return _closed_in_handshake(where, tls, "socket closed")
+        case TimeoutError():
+            cause = _NO_RESPONSE
+        case socket.gaierror():
+            cause = _UNRESOLVED
+        case OSError(
+            errno=errno.EHOSTUNREACH | errno.ENETUNREACH | errno.EHOSTDOWN | errno.ENETDOWN
+        ):
+            cause = _NO_ROUTE
+    return PeerUnreachable(f"cannot connect to {where}: {cause}")
+
+
+def _invalid_certificate(
+    where: str, tls: TlsConfig, reason: str, *, has_expired: bool, has_unknown_issuer: bool
+) -> CertificateRejected:
+    if isinstance(tls, SecretTls):
         return CertificateRejected(
             f"{where} has another secret than this program, or uses certificate files: give all "
             "nodes and clients the same secret"
         )
-    if isinstance(tls, SecretTls) and _NO_TLS.search(details):
+    if has_unknown_issuer:
+        reason += ". After a change of the secret or the CA, repeat `raftify-cli certs issue`"
+    error = CertificateRejected(
+        f"the certificate of {where} is not valid for ca_cert {tls.ca_cert}: {reason}"
+    )
+    error.has_expired = has_expired
+    return error
+
+
+def _wrong_name(where: str, tls: TlsConfig, name: str) -> CertificateRejected:
+    dns_name = tls.dns_name_of(name)
+    wanted = f"the DNS name {dns_name!r}" if dns_name else "the host name that was used"
+    return CertificateRejected(f"the certificate of {where} is not issued for {wanted}")
+
+
+def _server_without_tls(where: str, tls: TlsConfig) -> CertificateRejected:
+    if isinstance(tls, SecretTls):
         return CertificateRejected(
             f"{where} has no secret, but this program has one (`secret`, RAFTIFY_SECRET or "
             "RAFTIFY_SECRET_FILE): give it to all nodes and clients, or to none"
         )
-    if verify := _VERIFY.search(details):
-        # Old versions of gRPC do not give a reason.
-        reason = verify[1].strip() or "it has expired, or another authority signed it"
-        if "local issuer" in reason:
-            reason += ". After a change of the secret or the CA, repeat `raftify-cli certs issue`"
-        error = CertificateRejected(
-            f"the certificate of {where} is not valid for ca_cert {tls.ca_cert}: {reason}"
-        )
-        error.has_expired = "certificate has expired" in reason
-        return error
-    if _NAME.search(details):
-        dns_name = tls.dns_name_of(name)
-        wanted = f"the DNS name {dns_name!r}" if dns_name else "the host name that was used"
-        return CertificateRejected(f"the certificate of {where} is not issued for {wanted}")
-    if _NO_TLS.search(details):
-        return CertificateRejected(
-            f"{where} does not use TLS: set Config.tls on all nodes or on none"
-        )
-    if handshake := _HANDSHAKE.search(details):
-        return CertificateRejected(f"the TLS handshake with {where} failed: {handshake[0]}")
-    if _CLOSED.search(details):
-        return PeerUnreachable(
-            f"cannot connect to {where}: it closed the connection during the TLS handshake; "
-            f"{_certificate_hint(tls)} ({details})"
-        ).with_reason(ErrorReason.CLOSED_IN_TLS_HANDSHAKE)
-    return _unreachable(where, details)
+    return CertificateRejected(f"{where} does not use TLS: set Config.tls on all nodes or on none")
+
+
+def _closed_in_handshake(where: str, tls: TlsConfig, details: str) -> PeerUnreachable:
+    return PeerUnreachable(
+        f"cannot connect to {where}: it closed the connection during the TLS handshake; "
+        f"{_certificate_hint(tls)} ({details})"
+    ).with_reason(ErrorReason.CLOSED_IN_TLS_HANDSHAKE)
 
 
 def was_closed(details: str) -> bool:

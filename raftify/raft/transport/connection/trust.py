@@ -41,7 +41,7 @@ from raftify.errors import CertificateRejected, ConfigError, PermissionDenied
 from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import HOLDER_NAME, SecretTls
 from raftify.raft.peers import Address
-from raftify.raft.transport.connection.rpc_errors import classify_connection_error
+from raftify.raft.transport.connection.rpc_errors import classify_socket_error
 from raftify.raft.transport.connection.tls import files_of
 from raftify.raft.transport.interface import CallerRole, VerifiedCaller
 
@@ -163,7 +163,7 @@ async def verify_server(address: str, tls: TlsConfig, machine_name: str) -> byte
     gRPC connection then requires `Revocations.unique_name`, so that it reaches the same server.
 
     Raises:
-        CertificateRejected, PeerUnreachable: see `classify_connection_error`.
+        CertificateRejected, PeerUnreachable: see `classify_socket_error`.
     """
     revocations = revocations_of(tls)
     try:
@@ -178,7 +178,7 @@ async def verify_server(address: str, tls: TlsConfig, machine_name: str) -> byte
                 server_hostname=tls.dns_name_of(machine_name) or host,
             )
     except (OSError, ValueError) as error:
-        raise classify_connection_error(_describe(error), address, tls, name=machine_name) from None
+        raise classify_socket_error(error, address, tls, name=machine_name) from None
     ssl_object = transport.get_extra_info("ssl_object")
     transport.abort()
     certificate = ssl.DER_cert_to_PEM_cert(ssl_object.getpeercert(binary_form=True)).encode()
@@ -212,19 +212,3 @@ def _client_context(tls: TlsConfig, _version: int) -> ssl.SSLContext:
     if tls.cert:
         context.load_cert_chain(tls.cert, tls.key, password="")
     return context
-
-
-def _describe(error: Exception) -> str:
-    """Describe `error` with gRPC's words, so that `classify_connection_error` recognizes it."""
-    if isinstance(error, ssl.SSLCertVerificationError):
-        if "mismatch" in error.verify_message:
-            return "hostname verification check failed"
-        return f"CERTIFICATE_VERIFY_FAILED: {error.verify_message}"
-    for kind, words in (
-        (ConnectionRefusedError, "connection refused"),
-        (ConnectionError, "socket closed"),
-        (TimeoutError, "timed out"),
-    ):
-        if isinstance(error, kind):
-            return words
-    return str(error)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import errno
+import socket
+import ssl
 from pathlib import Path
 
 import pytest
@@ -10,6 +13,7 @@ from raftify.errors import CertificateRejected, PeerUnreachable, PermissionDenie
 from raftify.raft.config import TlsConfig
 from raftify.raft.transport.connection.rpc_errors import (
     classify_connection_error,
+    classify_socket_error,
     is_tls_failure,
 )
 from raftify.raft.transport.connection.trust import identify
@@ -110,6 +114,52 @@ def test_the_message_describes_the_cause(tls: TlsConfig | None, details: str, me
     assert str(error).startswith("cannot connect to there: ")
     assert message in str(error)
     assert details in error.__notes__[0]
+
+
+def _ssl_error(kind: type[ssl.SSLError], **fields: object) -> ssl.SSLError:
+    error = kind(1, "other words")
+    for name, value in fields.items():
+        setattr(error, name, value)
+    return error
+
+
+def _not_verified(code: int, message: str = "other words") -> ssl.SSLError:
+    return _ssl_error(ssl.SSLCertVerificationError, verify_code=code, verify_message=message)
+
+
+@pytest.mark.parametrize(
+    ("error", "details"),
+    [
+        (_not_verified(62), "Hostname Verification Check failed"),
+        (_not_verified(64), "Hostname Verification Check failed"),
+        (_not_verified(29, "issuer mismatch"), "CERTIFICATE_VERIFY_FAILED: issuer mismatch"),
+        (_ssl_error(ssl.SSLError, reason="WRONG_VERSION_NUMBER"), "WRONG_VERSION_NUMBER"),
+        (_ssl_error(ssl.SSLEOFError), "socket closed"),
+        (ConnectionResetError(), "socket closed"),
+        (ConnectionRefusedError(), "Connection refused"),
+        (TimeoutError(), "Connection timed out"),
+        (OSError(errno.EHOSTUNREACH, "Connect call failed"), "No route to host"),
+        (socket.gaierror(socket.EAI_NONAME, "other words"), "DNS resolution failed"),
+        (ValueError("an unknown error"), "an unknown error"),
+    ],
+)
+def test_an_error_of_a_socket_is_described_like_that_of_grpc(
+    error: OSError | ValueError, details: str
+) -> None:
+    found = classify_socket_error(error, "there", TLS)
+    expected = classify_connection_error(details, "there", TLS)
+    assert (type(found), str(found), found.reason) == (
+        type(expected),
+        str(expected),
+        expected.reason,
+    )
+
+
+def test_the_code_tells_why_a_certificate_is_not_valid() -> None:
+    expired = classify_socket_error(_not_verified(10), "there", TLS)
+    assert isinstance(expired, CertificateRejected)
+    assert expired.has_expired
+    assert "certs issue" in str(classify_socket_error(_not_verified(20), "there", TLS))
 
 
 def test_without_tls() -> None:
