@@ -6,10 +6,14 @@ breaks without an error when that happens. Use the class of an error, its `reaso
 
 The check has two rules:
 
-1. The text of an error or a problem is not compared, searched or split. The check follows such a
-   text through f-strings, calls, local variables and the constants of its module.
-2. No value is searched for a constant with two or more words. This rule finds a message that has
-   arrived as an argument or a field, where the first rule cannot recognize it.
+1. The text of an error or a problem is not compared, searched, split or used as a key. The check
+   follows such a text through f-strings, calls, variables and the constants of its module.
+2. No value is searched for a constant with two or more words, or compared with such a literal. This
+   rule finds a message that has arrived as an argument or a field, where the first rule cannot
+   recognize it. A comparison with a named constant is allowed, because the code that creates the
+   value uses the same constant.
+
+An exception names the function and the exact expressions, so it does not cover later code.
 """
 
 from __future__ import annotations
@@ -27,45 +31,74 @@ from tests.support.syntax import tree_of
 ROOT = Path(__file__).resolve().parents[2]
 PROGRAMS = ("raftify", "examples", "benchmarks")
 
-#: The functions that read the messages of other libraries, and why no code or class can be used.
+#: The expressions that read the messages of other libraries, by function.
 FOREIGN_MESSAGES = {
-    "raftify/raft/state_machine.py: _call_now": (
-        "asyncio raises a plain RuntimeError without a loop"
-    ),
-    "raftify/raft/storage/rocksdb/environment.py: _translate": "rocksdict raises plain Exceptions",
-    "raftify/raft/transport/connection/rpc_errors.py: error_of_call": (
-        "gRPC has one code for all exhausted resources"
-    ),
-    "raftify/raft/transport/connection/rpc_errors.py: _too_large": (
-        "gRPC has one code for a large request and a large response"
-    ),
-    "raftify/raft/transport/connection/rpc_errors.py: classify_connection_error": (
-        "gRPC has one code for all failed connections"
-    ),
+    # asyncio raises a plain RuntimeError without a loop.
+    "raftify/raft/state_machine.py: _call_now": ["'event loop' not in str(error)"],
+    # rocksdict raises plain Exceptions.
+    "raftify/raft/storage/rocksdb/environment.py: _translate": [
+        "'No space left' in words",
+        "'quota exceeded' in words",
+        "'lock hold by' in words",
+        "'While lock file' in words",
+        "'Invalid argument' in words",
+    ],
+    # gRPC has one code for all exhausted resources, and one for all failed connections.
+    "raftify/raft/transport/connection/rpc_errors.py: error_of_call": [
+        "_TOO_LARGE in (error.details() or '')"
+    ],
+    "raftify/raft/transport/connection/rpc_errors.py: _too_large": [
+        "words in (error.details() or '')"
+    ],
+    "raftify/raft/transport/connection/rpc_errors.py: classify_connection_error": [
+        "'certificate has expired' in reason",
+        "'local issuer' in reason",
+    ],
 }
-#: The functions that read one of our messages, but work with any wording. They omit a message that
-#: equals the previous one, or they avoid repeated words in a longer message.
+#: The expressions that read a message, but work with any wording.
 ANY_WORDING = {
-    "raftify/raft/node/service/peer_service.py: _log_rejection": "logs an equal error once",
-    "raftify/raft/node/start/cluster_finder.py: _wait_for": "logs an equal text at intervals",
-    "raftify/raft/storage/history/log_reader.py: _verify_entries": "reports an equal error once",
-    "raftify/monitoring/cluster_status.py: _why_no_member": "names the address once",
-    "raftify/objects/state/table.py: _collect": "names the table once",
-    "raftify/raft/config/config.py: load": 'says "invalid configuration" once',
-    "raftify/objects/values/methods.py: describe_error": "no colon before an empty message",
-    "raftify/testing/objects/runner.py: check_invariant": "no colon before an empty message",
+    # These omit a message that equals the previous one.
+    "raftify/raft/node/service/peer_service.py: _log_rejection": ["text != str(error)"],
+    "raftify/raft/node/start/cluster_finder.py: _wait_for": ["reason != state.waiting_for"],
+    "raftify/raft/storage/history/log_reader.py: _verify_entries": ["str(error) != reported"],
+    # These avoid repeated words in a longer message.
+    "raftify/monitoring/cluster_status.py: _why_no_member": ["address in str(result)"],
+    "raftify/objects/state/table.py: _collect": ["str(error).removeprefix(codec.place)"],
+    "raftify/raft/config/config.py: load": ["str(error).removeprefix(_ERROR_PREFIX)"],
+    # These remove the colon next to an empty text.
+    "raftify/objects/values/classes.py: _run_pydantic": [
+        """f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}".removeprefix(': ')"""
+    ],
+    "raftify/objects/values/methods.py: describe_error": [
+        "f'{type(error).__name__}: {error}'.removesuffix(': ')"
+    ],
+    "raftify/testing/objects/runner.py: check_invariant": ["message.removesuffix(': ')"],
 }
-#: The functions that search something else than an error or a problem for words.
+#: The expressions that look for words in something else than an error or a problem.
 OTHER_TEXTS = {
-    "benchmarks/snapshots.py: snapshots": "counts lines of a log, for a column of its output",
-    "raftify/objects/values/hints.py: _class": "the name of a function in a schema of pydantic",
-    "raftify/raft/client/endpoints.py: _try_relay": "the key of a task",
-    "raftify/raft/config/tls.py: _file_problems": "the marks of the PEM format",
-    "raftify/raft/node/start/discovery.py: on_tick": "the key of a task",
+    # The names of the cases of a benchmark.
+    "benchmarks/coordination.py: watches": ["kind == 'many clients'", "kind != 'no watches'"],
+    # The lines of a log, which are counted for a column of the output.
+    "benchmarks/snapshots.py: snapshots": ["path.read_text().count('took a snapshot')"],
+    # The name of a function in a schema of pydantic.
+    "raftify/objects/values/hints.py: _class": ["'<function import_string ' in repr(schema)"],
+    # The keys of tasks.
+    "raftify/raft/client/endpoints.py: _try_relay": ["'replace relay' not in self._tasks"],
+    "raftify/raft/node/start/discovery.py: on_tick": ["_DNS not in self._asking"],
+    # The marks of file formats.
+    "raftify/objects/store/snapshot.py: read_records": ["start.startswith(_FORMAT_NAME)"],
+    "raftify/raft/config/tls.py: _file_problems": ["mark in text", "_CERTIFICATE not in text"],
+    "raftify/raft/transport/connection/authority.py: read_revocations": [
+        "crl_pem.count(b'BEGIN X509 CRL')"
+    ],
 }
 
 #: Variables and attributes with these names contain an error or a problem.
-ERROR_NAME = re.compile(r"(.*_)?(error|err|exc|exception|failure|rejection|problem)")
+ERROR_NAME = re.compile(
+    r"(.*_)?(error|err|exc|exception|failure|rejection|problem)|__cause__|__context__"
+)
+#: Variables and attributes with these names contain several of them.
+ERRORS_NAME = re.compile(r"(.*_)?(error|exception|failure|rejection|problem)s")
 ERROR_CLASS = re.compile(r"Error|Exception|Problem|Rejected|OutcomeUnknown")
 #: These attributes contain a message, on any object.
 TEXT_ATTRIBUTES = {"text", "waiting_for", "strerror", "details"}
@@ -101,8 +134,20 @@ def assignments(node: ast.AST) -> Iterator[tuple[ast.expr, ast.expr]]:
             yield from ((target, value) for target in targets)
         case ast.AnnAssign() | ast.AugAssign() | ast.NamedExpr() if node.value is not None:
             yield node.target, node.value
-        case ast.For() | ast.comprehension():
-            yield node.target, node.iter
+        case ast.For() | ast.comprehension():  # the target gets an item
+            yield node.target, ast.Subscript(node.iter, ast.Constant(0), ast.Load())
+
+
+def is_literal_with_words(node: ast.expr) -> bool:
+    """Return True if `node` is a literal with two or more words, or a collection with one."""
+    match node:
+        case ast.Constant(value=str(text)):
+            return bool(WORDS.search(text))
+        case ast.Constant(value=bytes(data)):
+            return bool(WORDS.search(data.decode("latin-1")))
+        case ast.Tuple(elts=parts) | ast.List(elts=parts) | ast.Set(elts=parts):
+            return any(map(is_literal_with_words, parts))
+    return False
 
 
 class Scope:
@@ -147,6 +192,12 @@ class Scope:
                 return bool(ERROR_NAME.fullmatch(name)) or ast.unparse(node) in self.errors
             case ast.Call(func=ast.Attribute(attr="error" | "exception")):
                 return True
+            case ast.Subscript(value=ast.Name(id=name) | ast.Attribute(attr=name)) if (
+                ERRORS_NAME.fullmatch(name)
+            ):
+                return True
+            case ast.Subscript(value=value):
+                return self.is_error(value)
         return False
 
     def is_text(self, node: ast.expr | None) -> bool:
@@ -173,15 +224,28 @@ class Scope:
         return False
 
     def is_words(self, node: ast.expr) -> bool:
-        """Return True if `node` is a constant with two or more words, or a tuple with one."""
+        """Return True if `node` is a constant with two or more words, or contains one."""
         match node:
-            case ast.Constant(value=str(text)):
-                return bool(WORDS.search(text))
             case ast.Name(id=name):
                 return name in self.words
-            case ast.Tuple(elts=parts):
+            case ast.Subscript(value=value):
+                return self.is_words(value)
+            case ast.Tuple(elts=parts) | ast.List(elts=parts) | ast.Set(elts=parts):
                 return any(map(self.is_words, parts))
-        return False
+        return is_literal_with_words(node)
+
+    def _has_message(self, operands: list[ast.expr]) -> bool:
+        """Return True if one of the operands of a comparison or a search is a message.
+
+        A value with the name of an error is a message if another operand is a constant text.
+        """
+        has_constant = any(
+            isinstance(each, ast.Constant) and isinstance(each.value, str | bytes)
+            for each in operands
+        )
+        return any(
+            self.is_text(each) or (has_constant and self.is_error(each)) for each in operands
+        )
 
     def reads_wording(self, node: ast.AST) -> bool:
         match node:
@@ -189,14 +253,19 @@ class Scope:
                 return False
             case ast.Compare(comparators=[ast.Constant(value="")]):
                 return False
-            case ast.Compare(left=left, ops=operators, comparators=others):
-                is_search = isinstance(operators[0], ast.In | ast.NotIn)
-                return any(map(self.is_text, (left, *others))) or (
-                    is_search and self.is_words(left)
-                )
+            case ast.Compare(left=left, ops=[ast.In() | ast.NotIn()]) if self.is_words(left):
+                return True
+            case ast.Compare(left=left, comparators=others):
+                operands = [left, *others]
+                return any(map(is_literal_with_words, operands)) or self._has_message(operands)
+            case ast.Call(func=ast.Attribute(attr="get" | "pop"), args=[key, *_]):
+                return self.is_text(key)
+            case ast.Subscript(slice=key, ctx=ast.Load()):
+                return self.is_text(key)
             case ast.Call(func=ast.Attribute(value=value, attr=name), args=[_, *_] as arguments):
-                is_text = any(map(self.is_text, (value, *arguments)))
-                return name in SEARCHES and (is_text or self.is_words(arguments[0]))
+                return name in SEARCHES and (
+                    self.is_words(arguments[0]) or self._has_message([value, *arguments])
+                )
             case ast.Match(subject=subject):
                 return self.is_text(subject)
         return False
@@ -216,15 +285,21 @@ def findings(
 
 def test_no_decision_depends_on_the_wording_of_a_message() -> None:
     found = {
-        f"{path.relative_to(ROOT).as_posix()}: {function}": code
+        (f"{path.relative_to(ROOT).as_posix()}: {function}", code)
         for folder in PROGRAMS
         for path in sorted((ROOT / folder).rglob("*.py"))
         if "_pb2" not in path.name
         for function, code in findings(tree_of(path))
     }
-    allowed = FOREIGN_MESSAGES | ANY_WORDING | OTHER_TEXTS
-    assert {place: code for place, code in found.items() if place not in allowed} == {}
-    assert allowed.keys() - found.keys() == set(), "remove the exceptions that are not needed"
+    exceptions = FOREIGN_MESSAGES | ANY_WORDING | OTHER_TEXTS
+    # `ast.unparse` chooses other quotes in some versions of Python.
+    allowed = {
+        (place, ast.unparse(ast.parse(code)))
+        for place, codes in exceptions.items()
+        for code in codes
+    }
+    assert found - allowed == set()
+    assert allowed - found == set(), "remove the exceptions that are not needed"
 
 
 @pytest.mark.parametrize(
@@ -244,6 +319,15 @@ def test_no_decision_depends_on_the_wording_of_a_message() -> None:
             return answer == _NO_RESULT
         """,
         'error.args[0] != "full"',
+        '"disk" in report.failure',
+        'report.failure.startswith("disk")',
+        'any("quota" in p for p in view.problems)',
+        'reason == "a leader"',
+        'reason in ("a leader", "a snapshot")',
+        '"full" in str(error.__cause__)',
+        'b"no longer stored" in result',
+        "TABLE.get(str(error))",
+        "TABLE[problem.text]",
         'f"{error}".endswith("full")',
         're.search("full", repr(last_error))',
         "_PATTERN.match(without_timeout(error))",
@@ -286,6 +370,10 @@ def test_a_decision_on_a_message_is_found(source: str) -> None:
         'raise Rejected(f"cannot join: {error}")',
         'str(error) or "no message"',
         'problem.text != ""',
+        'any(p.name == "cache" for p in view.problems)',
+        "error in self._errors",
+        '_MAGIC = b"raftify backup"; header == _MAGIC',
+        'TABLE.get(error.reason, "no advice")',
         '" ".join(str(error).split())',
         'str(path).endswith(".py")',
     ],
