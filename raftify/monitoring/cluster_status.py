@@ -361,7 +361,7 @@ class Observations:
         )
 
     def _with_ages(self, problems: list[Problem], now: float) -> list[Problem]:
-        """Return the problems with the time since their start, and with printable texts.
+        """Return the problems with the time since their start, and with printable texts and names.
 
         A problem without a known age began now, if the previous status did not have it.
         """
@@ -378,7 +378,8 @@ class Observations:
                 start = now
             self._starts[key] = start
             seconds = None if start is None else now - start
-            aged.append(replace(problem, seconds=seconds, text=short_line(problem.text)))
+            text, name = short_line(problem.text), short_line(problem.name)
+            aged.append(replace(problem, seconds=seconds, text=text, name=name))
         return aged
 
     def _security(self) -> str | None:
@@ -618,6 +619,8 @@ class Observations:
         leader = self.leader()
         if leader is None:
             return report.leader_id != self._leader_id()
+        if report.node_id == leader.node_id:
+            return False  # a forged report can say so, but the leader has no link to itself
         follows = (report.leader_id, report.term) == (leader.node_id, leader.term)
         # The leader updates its problems only once a second, so its problem with a silent member
         # can have ended. The time of the last contact is always current.

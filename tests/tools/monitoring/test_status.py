@@ -55,6 +55,22 @@ def test_a_contact_between_followers_is_not_a_start(contact: int, start: int | N
     assert observed.status(0).problems[0].seconds == start
 
 
+@pytest.mark.parametrize(
+    "forged",
+    [report(1, problems=[event("silent member", 20) | {"node_id": 1}]), report(1, leader_id=2)],
+)
+def test_a_forged_report_does_not_cut_the_leader_off_from_itself(forged: NodeReport) -> None:
+    status = observe(forged).status(0)
+    assert (status.leader_id, status.problems) == (1, [])
+
+
+def test_the_name_of_a_problem_is_a_short_printable_line() -> None:
+    forged = event("program", 20) | {"name": "a\x1b[2J\n" + "b" * 2000}
+    (problem,) = observe(report(2, problems=[forged])).status(0).problems
+    assert problem.name.isprintable()
+    assert len(problem.name) <= 1000
+
+
 def test_a_silent_leader_is_one_problem() -> None:
     observed = observe()
     observed.record("n:1", REFUSED, 0)
