@@ -98,7 +98,8 @@ def add_node_options(
     if manual_start:
         start.add_argument(
             "--id", type=int, metavar="N",
-            help="start with this node id, and wait for /init or /add-learner; never reuse an id",
+            help="start with this node id, and wait for /init or /add-learner; add ids in "
+            "ascending order, and never reuse an id",
         )  # fmt: skip
     parser.add_argument(
         "--log-dir", metavar="DIR",

@@ -287,7 +287,11 @@ class Membership:
         return node_id in self.member_ids()
 
     def was_removed(self, node_id: int) -> bool:
-        """Return True if `node_id` was removed from the cluster. Ids are never used again."""
+        """Return True if `node_id` was removed from the cluster. Ids are never used again.
+
+        The membership has no list of removed ids, only the highest id. So the result is also True
+        for a skipped id, such as 3 in a cluster of the nodes 1, 2 and 4.
+        """
         return (
             0 < node_id <= self.max_id
             and not self.is_member(node_id)

@@ -67,7 +67,7 @@ def normalize_conf_change(change: ConfChangeV2, membership: Membership) -> ConfC
 
     Raises:
         ConfChangeRejected: the change is not possible in the current membership.
-        JoinRejected: the id of an added node was removed before, or belongs to another store.
+        JoinRejected: the id of an added node was removed or skipped, or belongs to another store.
     """
     if not change.changes:
         return change if membership.conf_state.voters_outgoing else None
@@ -143,8 +143,9 @@ def _check_added_node(node_id: int, peer: Peer | None, membership: Membership) -
     """Raise an error unless `node_id` may be added, or may get another role."""
     if membership.was_removed(node_id):
         raise JoinRejected(
-            f"id {node_id} was removed from this cluster and is never used again: request a new "
-            "one with Raft.request_id and start with an empty log directory"
+            f"id {node_id} was removed from this cluster, or was skipped when a higher id was "
+            f"added. The ids up to {membership.max_id} are never used again: use a higher id, or "
+            "request one with Raft.request_id, and start with an empty log directory"
         )
     known = membership.peers.get(node_id)
     if known is None:

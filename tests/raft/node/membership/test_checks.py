@@ -57,6 +57,12 @@ def test_a_removed_id_cannot_be_used_again() -> None:
         normalize_conf_change(add(3, Peer(3, "c:1")), membership)
 
 
+def test_the_error_for_a_skipped_id_names_the_highest_id() -> None:
+    membership = Membership.of(Peers({1: "a:1", 2: "b:1", 4: "d:1"}), index=1)
+    with pytest.raises(JoinRejected, match=r"or was skipped .* ids up to 4 .* use a higher id"):
+        normalize_conf_change(add(3, Peer(3, "c:1")), membership)
+
+
 def test_a_reserved_id_may_be_added() -> None:
     membership = three().reserve("d:1", index=5)
     assert membership.reserved_ids == {"d:1": 4}
