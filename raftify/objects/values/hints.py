@@ -61,6 +61,10 @@ from raftify.objects.values.classes import EXTRA, MISSING, Attribute, FieldsForm
 from raftify.objects.values.forms import ANY, SCALARS, Form, LimitedForm, constraints_in, limits_in
 from raftify.objects.values.scalars import Conversion, Extension, real_class, text_conversion
 
+_PYDANTIC_VERSIONS: Final = (
+    "raftify supports pydantic 2.11 and later releases of pydantic 2: "
+    'run pip install "pydantic>=2.11,<3"'
+)
 #: Hints of pydantic whose values have another class.
 _PYDANTIC_HINTS: Final[dict[str, Any]] = {
     "EmailStr": str,
@@ -229,6 +233,11 @@ class FormBuilder:
             form = classes.NamedTupleForm(kind, self.purpose)
         elif hasattr(kind, "__required_keys__"):
             form = FieldsForm(kind, self.purpose)
+        elif any(_is_from(b, "pydantic") and b.__name__ == "BaseModel" for b in kind.__mro__):
+            raise ConfigError(
+                f"{place} has {kind.__name__}, a model of pydantic 1 or of `pydantic.v1`, and "
+                f"{_PYDANTIC_VERSIONS}, and derive the class from `pydantic.BaseModel`"
+            )
         else:
             raise _unsupported(kind, place)
         self._known.append(((kind, arguments), form))
@@ -449,10 +458,7 @@ def _check_pydantic_version(place: str) -> None:
     version = sys.modules["pydantic"].VERSION
     major, minor = map(int, version.split(".")[:2])
     if major != 2 or minor < 11:
-        raise ConfigError(
-            f"{place} uses pydantic {version}, and raftify supports pydantic 2.11 and later "
-            'releases of pydantic 2: run pip install "pydantic>=2.11,<3"'
-        )
+        raise ConfigError(f"{place} uses pydantic {version}, and {_PYDANTIC_VERSIONS}")
 
 
 def _pydantic_declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Declaration]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import sys
 from collections import OrderedDict, defaultdict
 from dataclasses import make_dataclass
@@ -137,6 +138,13 @@ def test_an_unsupported_version_of_pydantic_is_refused(
     monkeypatch.setattr(pydantic, "VERSION", version)
     with pytest.raises(ConfigError, match=rf"S\.t uses pydantic {version}.*pip install"):
         Codec(Model, "S.t")
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="pydantic 1 does not support this Python")
+def test_a_model_of_pydantic_1_is_refused_with_the_supported_versions() -> None:
+    model = importlib.import_module("pydantic.v1").create_model("Old", number=(int, ...))
+    with pytest.raises(ConfigError, match=r"S\.t has Old, a model of pydantic 1.*pydantic 2\.11"):
+        Codec(model, "S.t")
 
 
 def test_only_a_different_value_is_a_change() -> None:
