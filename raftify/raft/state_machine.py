@@ -116,9 +116,10 @@ class AbstractStateMachine(ABC):
         name_in_errors: replaces the name of this class in error messages, for example if it wraps
             another class.
         problems: a list of problems for `raftify-cli status` and the log, such as
-            `[Problem.of_program("cache", "the cache is full")]`. Each needs a different name. To
-            change them, assign another list, because the node reads it on another thread. A
-            snapshot does not contain them, so also set them in `restore`.
+            `[Problem.of_program("cache", "the cache is full")]`. Problems with the same name and
+            `is_warning` are shown as one, with all their texts. To change them, assign another
+            list, because the node reads it on another thread. A snapshot does not contain them, so
+            also set them in `restore`.
         reported_counts: up to 1,024 integers for `NodeReport.counts`, by name. They must not be
             negative. To change them, assign another mapping, because the node reads it on another
             thread.

@@ -17,6 +17,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 
 from raftify.errors.arguments import short_repr
 from raftify.raft.state_machine import AbstractStateMachine
@@ -30,12 +31,23 @@ def problems_of(machine: AbstractStateMachine) -> list[Problem]:
         problems = _checked_problems(machine.problems)
     except Exception as error:  # noqa: BLE001 - becomes a problem
         problems = [_unreadable("problems", error)]
-    return problems + _read_counts(machine)[1]
+    return _merged(problems + _read_counts(machine)[1])
 
 
 def counts_of(machine: AbstractStateMachine) -> dict[str, int]:
     """Return the valid `reported_counts` of `machine`. `problems_of` reports the invalid ones."""
     return _read_counts(machine)[0]
+
+
+def _merged(problems: list[Problem]) -> list[Problem]:
+    """Join the texts of problems that differ in nothing else.
+
+    The health monitor identifies a problem without its text, and would keep only the last one.
+    """
+    texts: dict[Problem, list[str]] = {}
+    for problem in dict.fromkeys(problems):
+        texts.setdefault(replace(problem, text=""), []).append(problem.text)
+    return [replace(problem, text="; ".join(each)) for problem, each in texts.items()]
 
 
 def _checked_problems(value: object) -> list[Problem]:

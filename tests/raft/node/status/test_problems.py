@@ -242,6 +242,23 @@ async def test_a_problem_keeps_its_start_while_its_text_changes(
 
 
 @simulated(1)
+async def test_problems_with_one_name_are_all_reported(cluster: SimulatedCluster) -> None:
+    raft = (await cluster.leader()).raft
+    raft.state_machine().problems = [
+        Problem.of_program("cache", "full"),
+        Problem.of_program("cache", "old", is_warning=cast("Any", 1)),
+        Problem.of_program("cache", "slow"),
+        Problem.of_program("cache", "full"),
+    ]
+    await raft.wait(5).until(lambda metrics: bool(metrics.problems))
+    report = decode_report(json.dumps(raft.inspect().as_dict()))
+    assert [(p.text, p.is_warning) for p in report.problems] == [
+        ("full; slow", False),
+        ("old", True),
+    ]
+
+
+@simulated(1)
 async def test_a_problem_of_another_type_does_not_stop_the_node(cluster: SimulatedCluster) -> None:
     raft = (await cluster.leader()).raft
     raft.state_machine().problems = {"cache": "the cache is full"}  # type: ignore[assignment]
@@ -258,6 +275,8 @@ async def test_a_problem_of_another_type_does_not_stop_the_node(cluster: Simulat
         ("problems", iter(()), "assign a list"),
         ("problems", [Problem.of_program("cache", cast("Any", OSError()))], "`text` is OSError()"),
         ("problems", [Problem.of_program(cast("Any", []), "full")], "`name` is []"),
+        ("problems", [Problem.of_program("cache", cast("Any", ["full"]))], "`text` is ['full']"),
+        ("problems", [Problem.of_program(cast("Any", 5), "full")], "`name` is 5"),
         ("problems", property(lambda _: 1 / 0), "raised ZeroDivisionError"),
         ("reported_counts", None, "is None: assign a dict"),
         ("reported_counts", {"open": -1}, "has -1 for 'open'"),
