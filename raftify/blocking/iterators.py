@@ -52,7 +52,10 @@ class ClusterWatch(BlockingIterator[T]):
 
     @property
     def is_connected(self) -> bool:
-        """True if the leader has confirmed within the last 10 s that this watch gets all changes.
+        """True if the connection of this watch has reached the leader within the last 10 s.
+
+        For a watch of the coordination service, the member that sends the changes had also caught
+        up with the leader. For a watch of replicated objects on a `Client`, that member can lag.
 
         It is False before the first iteration and after the end. Reading it never waits.
         """

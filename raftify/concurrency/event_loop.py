@@ -12,7 +12,8 @@ of a node must keep running in such a test.
 
 `new_event_loop` returns a loop of uvloop if that is installed, and otherwise a `RealTimeLoop`.
 `tune_interpreter` makes the garbage collector run less often, and threads release the GIL sooner.
-This affects the whole process, so importing raftify does not call it; `raftify-cli` does.
+This affects the whole process, so importing raftify does not call it. `raftify-cli` does, and so do
+the child processes that run commands.
 """
 
 from __future__ import annotations

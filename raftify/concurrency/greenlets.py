@@ -41,7 +41,7 @@ def uses_gevent() -> bool:
 
 
 def check_native_threads() -> None:
-    """Raise ConfigError if new threads would be greenlets."""
+    """Raise ConfigError if gevent or eventlet has patched this process; see `uses_gevent`."""
     if uses_gevent():
         raise ConfigError(
             "a node cannot run in a process that gevent has patched, because each disk write would "

@@ -2,10 +2,12 @@
 
 A node that fails cancels the `async with` block that has entered it. In the *lifespan* of an ASGI
 application, the code that runs around its whole life, that would end only the lifespan, and the
-server would continue without its node. So `run_in_background` enters the node in a separate task,
-and stops it when the lifespan ends. An error of the start reaches the caller. A later failure is
-logged. With `exit_on_failure`, the process then ends at once with status 1, without cleanup.
-Otherwise the server continues without its node.
+server would continue. Most programs should exit instead, so that a service manager restarts them.
+
+So `run_in_background` enters the node in a separate task, and stops it when the lifespan ends. An
+error of the start reaches the caller. A later failure, also one during the stop, is logged and does
+not reach the caller. With `exit_on_failure`, the process then ends at once with status 1, without
+cleanup. Otherwise the lifespan and the server continue, but the node is not started again.
 
 `handle_signal` replaces the handler of a signal, for programs that own their process. During a
 `with` statement, `on_stop_signal` adds a callback to the existing handlers of SIGINT and SIGTERM,

@@ -5,10 +5,10 @@
   tasks. It logs the failure of a task that was added with a `purpose`, and restarts none. `end`
   cancels them when the node stops.
 - `run_shielded` finishes work such as a shutdown, even if the caller is cancelled. The caller gets
-  the cancellation afterwards.
+  the cancellation afterwards, unless the work has raised an exception.
 - `InterruptedBlock` cancels the body of `async with raft:` when the task of the node fails.
-- `cancel_and_wait` and `settle` cancel tasks, wait for them, and ignore their exceptions. Only
-  `cancel_and_wait` has a time limit, after which it logs a warning and returns.
+- `cancel_and_wait` and `settle` cancel tasks, wait for them, and ignore their exceptions.
+  `cancel_and_wait` logs a warning and returns after its time limit. `settle` has no limit.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ async def cancel_and_wait(
 ) -> None:
     """Cancel `tasks`, and wait for them for at most `timeout` seconds. Ignore their exceptions.
 
-    A task may not stop because it waits for a blocked disk.
+    The limit is needed because a task can wait for a blocked disk, and then does not end.
     """
     for task in tasks:
         task.cancel()

@@ -7,7 +7,7 @@ event loop. The simulation replaces the threads by other implementations of `Ser
 
 A thread can starve beside a busy event loop (decision 40). Example: a call reads 100 records from
 LMDB, which releases the GIL for each. While the event loop computes, the thread waits for Python's
-switch interval of 5 ms to get the GIL back, so the call takes half a second.
+switch interval, by default 5 ms, to get the GIL back, so the call takes half a second.
 
 `_GilShare` prevents this. While a call runs, a timer checks the CPU time of the event loop. If the
 event loop has computed for most of the time, say for 3 ms, it *pauses*: it blocks for 3 ms, and the
@@ -18,7 +18,9 @@ another thread.
 
 User code may never end. A worker has no timeout, but its owner can call `ThreadWorker.interrupt`.
 Replicated objects do that with their workers. It closes the worker, and raises an exception inside
-its thread. This ends a loop in Python, but not a call of a C function or the wait for a lock.
+its thread. This ends a loop in Python, but not a call of a C function or the wait for a lock. While
+the thread seems to take or release a lock, `interrupt` delays the exception, and gives up after
+about a second.
 
 Invariants:
 

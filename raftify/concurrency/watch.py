@@ -2,8 +2,10 @@
 
 A quiet cluster and a lost cluster both send no changes, so a watch alone cannot distinguish them.
 Therefore each *connection* (the client or node that creates watches) has a `Contact`, which runs a
-*check* every 5 s. A check calls the connection's `confirm` function, which returns when the leader
-has confirmed that the watches are up to date. All watches of the connection share these checks.
+*check* every 5 s. A check calls the connection's `confirm` function, which makes a linearizable
+read, and so needs a leader with a quorum. The `confirm` of the coordination service also waits
+until the member that sends the changes has the revision of that read. The `confirm` of replicated
+objects does not. All watches of the connection share these checks.
 
 Example: a watch has a `timeout` of 30 s, and the network fails. The next check begins at second
 100, and tries again 0.5 s after each error. At second 105, `is_connected` becomes False and one
@@ -41,7 +43,7 @@ from raftify.errors import (
 from raftify.errors.arguments import seconds
 
 T = TypeVar("T")
-#: Returns when the leader has confirmed that the watches of a connection are up to date.
+#: Returns when the leader has answered a read of the connection. Raises RaftifyError otherwise.
 Confirm = Callable[[], Awaitable[object]]
 
 #: Seconds between two checks. Each costs the cluster a read.
@@ -109,7 +111,8 @@ class ClusterWatch(ClosableIterator[T]):
 
     A quiet cluster and a lost one both send no changes. So the watches of a connection ask the
     leader every 5 s. If that takes more than 5 s, they are disconnected, and one warning is logged.
-    They continue without a gap when the cluster is back. An error or a cancellation ends a watch.
+    They continue without a gap when the cluster is back, or raise an error if the missed changes
+    are no longer stored. An error or a cancellation ends a watch.
 
     Raises:
         NoLeader: during the iteration, if the leader has not answered for the watch's `timeout`.
@@ -128,7 +131,10 @@ class ClusterWatch(ClosableIterator[T]):
 
     @property
     def is_connected(self) -> bool:
-        """True if the leader has confirmed within the last 10 s that this watch gets all changes.
+        """True if the connection of this watch has reached the leader within the last 10 s.
+
+        For a watch of the coordination service, the member that sends the changes had also caught
+        up with the leader. For a watch of replicated objects on a `Client`, that member can lag.
 
         It is False before the first iteration and after the end. Any thread can read it.
         """

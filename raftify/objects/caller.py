@@ -4,8 +4,8 @@ The class checks and encodes the call of a method, sends it through a `Raft` or 
 `RaftServiceClient`, and decodes the result or raises the method's exception.
 
 - `call` sends a command as a request of a `Session`. If the outcome is unknown, as after a failure
-  of the leader, the session repeats the request, with at most three attempts. The command takes
-  effect at most once.
+  of the leader, the session repeats the request, until the timeout or until three attempts have had
+  an unknown outcome. The command takes effect at most once.
 - `read` sends a method with @query as a query. A node reads its own state, and a client normally
   reads on the leader. If that leader's release cannot read the data, the client repeats the query
   for a short time. Only a node can also read with a function such as a lambda.
@@ -254,7 +254,7 @@ class StateCaller(Generic[S]):
         command changes no selected record. A slow reader delays no member, because each member
         keeps its last 12 to 16 MiB of changes in memory. A node's watch ends when the node stops. A
         client's watch continues on another member after a failure. `is_connected` of the iterator
-        shows whether the watch is up to date.
+        shows whether the leader is reachable.
 
         Args:
             table: selects one table; by default all fields. The member applies the filter.
@@ -290,7 +290,10 @@ class StateCaller(Generic[S]):
         return ClusterWatch(changes, self._contact, self._confirm_watches, timeout)
 
     async def _confirm_watches(self) -> None:
-        """Make a cheap linearizable read. It shows that the cluster has a leader with a quorum."""
+        """Make a cheap linearizable read. It shows that the cluster has a leader with a quorum.
+
+        On a client, it does not show that the member that serves a watch has caught up.
+        """
         await self._connected()[0].query(POSITION_QUERY)
 
     def _follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:

@@ -11,15 +11,16 @@ exception or a timeout is logged, at most once a minute for each effect.
 This module only counts the running calls, in `busy`. `steps.py` uses that count to keep the
 `concurrency` of an effect, and decides whether a failed attempt is repeated.
 
-A coroutine is cancelled after its timeout, but a thread cannot be. For example, `charge` has
-`concurrency=2` and `timeout=30`, and one call blocks for 100 s. Its attempt fails after 30 s, and
-its late result is ignored. But the call counts in `busy` for all 100 s, so only one other call of
-`charge` can run on this member meanwhile.
+A coroutine is cancelled after its timeout. A thread is interrupted only when the member stops. For
+example, `charge` has `concurrency=2` and `timeout=30`, and one call blocks for 100 s. Its attempt
+fails after 30 s, and its late result is ignored. But the call counts in `busy` for all 100 s, so
+only one other call of `charge` can run on this member meanwhile.
 
 Invariants:
 
 - `attempt` raises no exception of the effect, and changes no record.
 - A call counts in `busy` until its code has ended, also after a timeout or a lost leadership.
+  `busy` has only the calls of this member since its start.
 - If this release lacks the effect or the command for its result, the attempt fails before any code
   runs.
 - If the result is too large or has the wrong type for that command, the effect is not repeated,
@@ -125,7 +126,9 @@ class EffectRuns:
 
     def _on_done(self, effect: str, thread: InterruptibleExecutor | None, _call: object) -> None:
         if thread is not None:
-            # End the thread, which has served only this call.
+            # End the thread, which has served only this call. The thread is normally idle by now.
+            # Only the stop of the member cancels the future while the effect still runs. The
+            # exception then ends the effect, unless it is in C code or waits for a lock.
             thread.interrupt(asyncio.CancelledError)
         self.busy[effect] -= 1
         self.on_free()

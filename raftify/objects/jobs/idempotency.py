@@ -45,8 +45,8 @@ from raftify.objects.values.methods import encode_failure, essential_call
 #: Seconds of elapsed time for which a key is stored.
 KEY_SECONDS: Final = 24 * 3600.0
 _MAX_KEY_BYTES: Final = 255
-#: The results above the first size may have the second size in total. A program cannot delete keys,
-#: so it could not free this space.
+#: A result above `_SMALL_RESULT_BYTES` is large, and all large results may have `_MAX_LARGE_BYTES`
+#: in total. The limit exists because a program cannot delete keys to free their space.
 _SMALL_RESULT_BYTES: Final = 16 << 10
 _MAX_LARGE_BYTES: Final = 256 << 20
 #: One transaction deletes at most this number of expired keys.

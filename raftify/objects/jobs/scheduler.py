@@ -58,7 +58,8 @@ class Scheduler:
     """Submits a `Claim` when the next job is due, and starts the claimed jobs.
 
     Args:
-        submit: executes a step after the earlier ones. Its future is done when it is applied.
+        submit: executes a step after the earlier ones. Its future is done when the step is applied,
+            or after its execution if its batch needs no entry.
         clocks: returns the wall clock and the elapsed time, in seconds.
     """
 

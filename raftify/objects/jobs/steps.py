@@ -7,8 +7,8 @@ committed before its code runs, and the attempts are limited. A job that has fai
 module, which are called *steps*. The executor runs them like commands:
 
 - `Claim` marks the due jobs as RUNNING, counts their attempt, and returns them. It takes only as
-  many jobs of an effect as its `concurrency` allows. It also creates the jobs of periodic commands,
-  and deletes expired idempotency keys.
+  many jobs of an effect as its `concurrency` allows. Only the calls on this member count for that
+  limit. It also creates the jobs of periodic commands, and deletes expired idempotency keys.
 - `RunTimer` runs the command of a timer, and deletes the timer if the command succeeds.
 - `EndEffect` stores the outcome of an effect. If the program has named a command for the result
   with `then`, a success turns the job into a timer for that command. Otherwise it deletes the job.
@@ -18,9 +18,10 @@ For example, node 1 commits attempt 1 of a timer, and crashes in its command. No
 still RUNNING when the next attempt is due. It counts an unfinished attempt, and claims the timer
 without other timers. The third unfinished attempt makes the timer a dead letter.
 
-After an ordinary failure, a job is repeated after 1 s, 2 s, 4 s and so on. A timer has ten
-attempts, and an effect has its `attempts`. After the last one, the job is a dead letter. But if the
-command for an effect's result accepts an `EffectFailure`, that command gets the failure instead.
+After an ordinary failure, a job is repeated after 1 s, 2 s, 4 s and so on, up to 10 min. A timer
+has ten attempts, and an effect has its `attempts`. After the last one, the job is a dead letter.
+But if the command for an effect's result accepts an `EffectFailure`, that command gets the failure
+instead.
 
 Invariants:
 
@@ -259,7 +260,8 @@ class StepTransaction:
         # "" selects the timers, which have no limit of concurrency.
         for effect in ("", *self._jobs.effects()):
             free = limits_of(effect).concurrency - step.busy.get(effect, 0) if effect else math.inf
-            # Without room, the end of a running call causes the next `Claim`.
+            # An effect at its limit needs no time for the next `Claim`: the end of one of its calls
+            # wakes the scheduler.
             if free > 0:
                 self._claim_from_queue(effect, min(free, _CLAIM_JOBS), step.running, claimed)
         return claimed

@@ -8,8 +8,8 @@ of all later batches are invalid, too.
 
 A request waits in a queue. `Executor` runs it in a batch, on a thread or in a child process. The
 pipeline appends one entry for the batch, and answers the callers when this node has applied it.
-While entries are being replicated, the next batch can wait up to 20 ms for more requests. The
-pipeline also runs the `Scheduler` of timers and effects. Its transactions, called steps, have a
+If fewer requests are queued than are being replicated, the next batch waits up to 20 ms for more.
+The pipeline also runs the `Scheduler` of timers and effects. Its transactions, called steps, have a
 second queue, and share the batches with the requests.
 
 For example, the entries A and B are appended, and B has read the changes of A. The log refuses A.
@@ -289,7 +289,7 @@ class Pipeline:
     def _keep_blocking_requests(self) -> None:
         """Do not send a command that exceeds its time limit to the next leader.
 
-        A slow command stays here until its execution ends. If it has kept its limit, its caller
+        A slow command stays here until its execution ends. If it ends within its limit, its caller
         gets NotLeader like all others. Otherwise the caller gets no answer and times out: only an
         entry could make the failure final, and this node can no longer append one.
         """
@@ -364,7 +364,8 @@ class Pipeline:
         It waits while fewer requests are queued than are being replicated. An entry costs the
         members as much as 50 small commands, so few large entries are faster than many small ones.
         With this rule, 16 callers share two entries in flight instead of four. A single caller
-        never waits, because nothing is being replicated when its request arrives.
+        normally does not wait, because its last request was applied before the next one arrives. A
+        queued step of a job ends the wait.
         """
         if self._steps or self._loop.time() >= self._gather_until:
             return False
@@ -422,7 +423,7 @@ class Pipeline:
                 self._put_back(appended.calls)
 
     async def _wait_for_store(self) -> None:
-        """Wait while the store is rebuilt or lacks space. The node then transfers its role."""
+        """Wait while the store is rebuilt or lacks space. Meanwhile, layer 1 transfers the role."""
         while not self._replica.is_usable:  # noqa: ASYNC110 - another thread changes it
             await asyncio.sleep(_CHECK_INTERVAL)
 

@@ -22,12 +22,13 @@ accept-shape`.
 Invariants:
 
 - No switch happens while a reachable voter has the stored shape, so the old release can return
-  until its last voter has stopped.
+  until its last voter has stopped. This is the leader's view: a voter that is cut off counts as
+  stopped.
 - A switch needs the new shape on a majority. Otherwise the next leader might be unable to execute.
 - A change that would make records unreadable is always refused. A loss of data needs `removes` in
   the class, or an administrator's `accept-shape`, which is valid only while that request waits.
-- A member whose class would misread the records, or lacks a stored field that is not in `removes`,
-  refuses reads with ShapeMismatch.
+- A member refuses reads with ShapeMismatch if its class would misread the records, has a lower
+  version, or lacks a stored field that is not in `removes`.
 """
 
 from __future__ import annotations
@@ -323,6 +324,7 @@ class ShapeSwitch:
                 conf = self._raft.metrics().membership.conf_state
                 # A joint configuration has two groups of voters, and needs a majority of each.
                 groups = [group for group in (conf.voters, conf.voters_outgoing) if group]
+                # The version of a member is the `fingerprint` of its shape, or b"" while unknown.
                 reported = leadership.versions()
                 versions = {i: reported[i] for group in groups for i in group if i in reported}
                 self._refusal = ""

@@ -55,7 +55,7 @@ class Threads:
     ) -> None:
         self.create = create
         self.background = BackgroundTasks(logger)
-        #: The number of abandoned threads that still run.
+        #: The number of abandoned threads that no check has found ended yet.
         self.abandoned = 0
         #: The abandoned threads that were still alive at their first check, with their problems.
         self._stuck: dict[InterruptibleExecutor, str] = {}
@@ -114,7 +114,7 @@ class Runner(Protocol):
 
 
 class ThreadRunner:
-    """Implements `Runner` with a thread. It cannot stop C code that holds the GIL."""
+    """Implements `Runner` with a thread. It cannot stop a command that is in C code."""
 
     def __init__(self, definition: Definition, replica: Replica, threads: Threads) -> None:
         self._definition = definition

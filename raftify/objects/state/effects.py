@@ -163,8 +163,8 @@ def effect(
             return payments.charge(order.total, idempotency_key=context().key)
 
     It runs on the leader after the command is committed, and beside later commands, on a thread.
-    After an exception, a timeout or a failover, it runs again. So it can run twice, also at the
-    same time; `context().key` is then the same.
+    After an exception, a timeout or a failover, it runs again. So it can run several times, also at
+    the same time; `context().key` is then the same.
 
     Use `async def` for hundreds of calls at a time. Such an effect runs on the node's event loop,
     so a blocking call in it can cause an election. Share one HTTP client between the calls,
@@ -177,7 +177,8 @@ def effect(
             command that accepts an `EffectFailure`, that command gets the failure instead.
         timeout: seconds for one attempt. A coroutine is then cancelled, as at the end of the
             leadership. A thread cannot be cancelled, and counts for `concurrency` until it ends.
-        concurrency: the number of jobs of this effect that run at a time.
+        concurrency: the number of calls of this effect that the leader runs at a time. A thread
+            that still runs on a former leader does not count.
 
     Raises:
         ConfigError: an argument or a type hint is invalid, or another module has an effect with

@@ -15,8 +15,9 @@ which replaces the timer by one with a new key. `cancel("expire-17")` deletes it
 Invariants:
 
 - At most one stored job has a given name, and no two committed jobs have the same key.
-- A dead letter is a job that has failed finally, and waits for an operator. If a command schedules
-  a job with its name, the dead letter stays, and gets its key as its name. `cancel` does delete it.
+- A dead letter is a job that has failed finally, and waits for an operator. If a new job takes the
+  name of a dead letter, the dead letter stays, and is renamed to its own key. `cancel` deletes a
+  dead letter like any other job.
 - The arguments are encoded when the job is scheduled, so later changes of them have no effect.
 """
 

@@ -76,8 +76,8 @@ class State(metaclass=_StateType):
     are transactions, too.
 
     Args:
-        version: in `class Bank(State, version=2)`. After a member with a higher version has become
-            active, lower versions run no commands.
+        version: in `class Bank(State, version=2)`. After the cluster has switched to a higher
+            version, lower versions run no commands and no reads, unless an operator accepts that.
         removes: the fields of the previous release that this class no longer has. Their data is
             deleted.
 

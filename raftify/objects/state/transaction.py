@@ -116,8 +116,8 @@ class CommandOutcome(Struct):
 class StateTransaction(Scope):
     """The objects that one command or read uses. `state` is the `self` of the user's methods."""
 
-    #: The arguments come from a stored job. An error in them then needs other advice than for a
-    #: caller.
+    #: The arguments come from a stored job. No budget, limit or validator then applies to the
+    #: arguments, and their errors have other advice; see `Method.decode_arguments`.
     is_job = False
 
     max_bytes: float = MAX_TRANSACTION_BYTES

@@ -1,7 +1,7 @@
 """The records of timers and effects, which are both called jobs.
 
 A timer runs a command later. An effect runs a function outside of a transaction, for example to
-send a mail. A *dead letter* is a job whose attempts have all failed; it stays for an operator. This
+send a mail. A *dead letter* is a job that has failed finally, and stays for an operator. This
 module only stores and finds jobs. `objects/jobs/` decides when they run, and runs them.
 
 Millions of jobs can wait, so the leader keeps none in memory. It must find a job by its name, and

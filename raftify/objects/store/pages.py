@@ -3,7 +3,7 @@
 A `PageRequest` selects one of three things:
 
 - With `field`: a range of the records of this field of the `State` class.
-- Without `field`: the number of records of each table.
+- Without `field`: the number of records of each table. An empty table can be missing.
 - With `has_jobs`: the timers and effects, first the dead letters and then the queues (`jobs.py`).
   This request ignores `field`, `high` and `reverse`. The response also says whether the jobs are
   paused, and has the periods of the periodic commands.

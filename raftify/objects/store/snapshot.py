@@ -25,8 +25,8 @@ from raftify.objects.store.records import END, MAX_KEY_BYTES, Reader
 
 _FORMAT_NAME: Final = b"raftify records "
 MAGIC: Final = _FORMAT_NAME + b"1\n"
-#: The limits of one block. It takes about a millisecond, during which other threads wait for the
-#: GIL.
+#: The limits of one block. Encoding a block takes about a millisecond, during which other threads
+#: wait for the GIL.
 _BLOCK_RECORDS: Final = 1000
 _BLOCK_BYTES: Final = 1 << 18
 _READ_BYTES: Final = 1 << 20
@@ -110,6 +110,6 @@ def _release_gil() -> None:
     """Let the other threads run between two blocks.
 
     A command passes between threads several times. Beside a thread that only computes, each of
-    these steps would wait for Python's switch interval of 5 ms.
+    these steps would wait for Python's switch interval, by default 5 ms.
     """
     time.sleep(0)

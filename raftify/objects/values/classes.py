@@ -18,8 +18,8 @@ the note.
 
 Invariants:
 
-- Reading a record runs no constructor, validator or default factory of its class. So a missing
-  field of a record needs a constant default: one that is equal in each process.
+- Reading a record runs no constructor, no validator, and no default factory of a field. So a
+  missing field of a record needs a constant default: one that is equal in each process.
 - The validators of an argument run again on the member, because the caller can have another
   release. They get a copy: they can refuse the argument, but cannot change it. They do not run for
   the stored arguments of a job, or for a plain dataclass with an `InitVar`.

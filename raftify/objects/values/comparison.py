@@ -6,10 +6,12 @@ new layout must read each record that any earlier release has written. `shape.py
 classes, and calls this module for each field that both have.
 
 `LayoutComparison` walks through both layouts together, and collects the `Obstacles` to the switch.
-A type may become wider, such as `int` to `float`, to `int | None` or to `Any`. An enum, a `Literal`
-and a union may gain members. A class may gain a field with a constant default. A narrower or
-different type is an obstacle, and so is a removed field. `reads_keys` and `accepts_keys` make the
-check for the keys of a table, which cannot become wider, except that an enum may gain members.
+A type may become wider, such as `int` to `float` or to `int | None`. Scalars, and lists and dicts
+of them, may become `Any`. An enum, a `Literal` and a union may gain members. But if `Cat` becomes
+`Cat | Dog`, `Cat` needs `StoredAs("")`, because its old records do not name their class. A class
+may gain a field with a constant default. A narrower or different type is an obstacle, and so is a
+removed field. `reads_keys` and `accepts_keys` make the check for the keys of a table, which cannot
+become wider, except that an enum may gain members.
 
 The last layout alone does not show what old records contain. For example, release 2 adds
 `frozen = False` to `Account`, and release 3 changes this default to True. The records of release 1

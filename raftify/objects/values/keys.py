@@ -253,7 +253,7 @@ def _stored_part(layout: KeyLayout) -> _Part:
 
 
 class KeyCodec:
-    """Encodes and decodes the keys of a table. The members of an enum are ordered by value.
+    """Encodes and decodes the keys of a table.
 
     Args:
         hint: the type of the keys. With a `KeyLayout`, a member of an enum is its stored name.

@@ -12,8 +12,9 @@ and `leader/shapes.py` acts on the result: it can *switch* the store to the new 
 For example, release 2 adds a table, drops the field `notes`, and changes `count` from `int` to
 `str`. The new table is no obstacle. `notes` is a loss, which an operator or the option `removes` of
 the class can accept. A lower version would also count as a loss. The new type is forbidden, because
-the stored number would be unreadable. `obstacles` returns the last two. If a switch is allowed,
-`after` returns the shape to store: the new one, with the history of the added and removed fields.
+the stored number would be unreadable. `obstacles` returns the forbidden changes, and the losses
+that `removes` does not accept. If a switch is allowed, `after` returns the shape to store: the new
+one, with the history of the added and removed fields.
 
 Invariants:
 
