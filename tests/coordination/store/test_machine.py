@@ -258,6 +258,18 @@ def test_a_request_with_many_values_is_not_decoded() -> None:
     assert METHODS["txn"].decode_result(machine.apply(request("txn", largest)), errors.Rejected)
 
 
+@pytest.mark.parametrize("code", [1, -1])
+def test_a_large_request_with_an_extension_is_rejected(code: int) -> None:
+    """The code -1 is the timestamp of MessagePack, which msgspec can decode."""
+    machine, large = CoordinationMachine(), bytes(2 * protocol.MAX_VALUES)
+    valid = request("put", Put(b"the key", large))
+    for value, content in ((b"the key", bytes(4)), (large, large)):
+        extension = msgpack.encode(msgpack.Ext(code, content))
+        with pytest.raises(errors.RejectEntry, match="arguments of put"):
+            machine.apply(valid.replace(msgpack.encode(value), extension))
+    assert METHODS["put"].decode_result(machine.apply(valid), errors.Rejected)
+
+
 @pytest.mark.long
 class TestCoordinationMachine(StateMachineSuite):
     """It also applies the entries in processes with other hash seeds."""
