@@ -14,7 +14,8 @@ up, the snapshot of B is closed, so its next access to a record raises. If B exc
 it fails with QueryFailed, and its thread is abandoned: interrupted, and never used again.
 
 A read that meets a StorageError while the store is damaged or waits for space does not fail. It
-runs again when the store is usable. This module does not request a read index; its callers do.
+runs again when the store is usable, also if the repair has ended before the error is delivered.
+This module does not request a read index; its callers do.
 
 Invariants:
 
@@ -95,6 +96,9 @@ class _Group:
     running: _Read | None = None
     #: The snapshot. The thread opens it for the first read, and the event loop closes it.
     reader: StoreReader | None = None
+    #: `Replica.records` at the start of the group, or None if the store was not usable then. A
+    #: rebuild replaces that object, so a comparison shows whether a rebuild has overlapped a read.
+    usable_records: object = None
 
 
 class Reads:
@@ -189,6 +193,8 @@ class Reads:
         if len(self._slow) >= MAX_SLOW:
             self._queue.extend(filterfalse(self._may_run, group.waiting))
             group.waiting = deque(filter(self._may_run, group.waiting))
+        if self._replica.is_usable:
+            group.usable_records = self._replica.records
         slow = None
         thread = self._idle.pop() if self._idle else self._threads.create()
         job = thread.run(self._run_group, group)
@@ -224,6 +230,7 @@ class Reads:
             _fail(group.waiting, NodeStopped("the node has stopped"))
             if group.reader is not None:
                 group.reader.close()
+            group.usable_records = None  # an abandoned thread must not keep an old file open
             if self._is_closed:
                 self.close()  # `thread` may have become idle since the first call
             self._start_group()  # reads may wait for a free thread
@@ -263,7 +270,8 @@ class Reads:
                 return
             try:
                 if state is None:
-                    reader = group.reader = self._replica.reader()
+                    if (reader := group.reader) is None:  # else an earlier read has failed below
+                        reader = group.reader = self._replica.reader()
                     head = read_head(reader)
                     context = Context(head.revision, head.time, head.elapsed)
                     state = reader, context, reader.get(SHAPE)
@@ -283,7 +291,7 @@ class Reads:
                 continue
             if error is None:
                 read.future.set_result(result)
-            elif isinstance(error, StorageError) and self._must_wait_for_store():
+            elif isinstance(error, StorageError) and self._must_repeat(group):
                 self._postpone(read)
             elif isinstance(error, Exception) and not isinstance(error, StopIteration):
                 read.future.set_exception(read.convert_error(error, read.label))
@@ -291,6 +299,12 @@ class Reads:
                 failure = QueryFailed(f"{read.label} raised {type(error).__name__}")
                 failure.__cause__ = error
                 read.future.set_exception(failure)
+
+    def _must_repeat(self, group: _Group) -> bool:
+        """Return True if the store may have been unusable since the start of `group`."""
+        replica = self._replica
+        was_usable = replica.is_usable and replica.records is group.usable_records
+        return not was_usable and not self._is_closed
 
     def _must_wait_for_store(self) -> bool:
         return not self._replica.is_usable and not self._is_closed

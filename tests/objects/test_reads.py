@@ -8,13 +8,14 @@ import logging
 import weakref
 from collections.abc import Callable
 from typing import Any, cast
+from unittest.mock import Mock, patch
 
 import pytest
 
-from raftify.errors import NodeStopped, Overloaded
+from raftify.errors import NodeStopped, Overloaded, StorageCorrupted
 from raftify.objects.leader.threads import Threads
 from raftify.objects.reads import MAX_RUNNING, MAX_SLOW, MAX_THREADS, Reads
-from raftify.objects.store.records import Changes
+from raftify.objects.store.records import Changes, Reader
 from raftify.objects.store.replica import Replica
 from raftify.testing.simulation.cluster import virtual_time
 
@@ -99,6 +100,40 @@ async def test_a_read_waits_for_a_damaged_store_until_its_repair_or_the_stop() -
     with pytest.raises(NodeStopped):
         await stopped
     await store.threads.background.end(timeout=1)
+
+
+@pytest.mark.parametrize("is_found_by_the_read", [False, True])
+@virtual_time
+async def test_a_read_is_repeated_if_the_rebuild_ends_before_its_delivery(
+    is_found_by_the_read: bool,
+) -> None:
+    store = Store()
+    first_records = store.replica.records
+
+    def read(view: Reader, *_: object) -> bytes | None:
+        if store.replica.records is first_records:
+            store.replica.damage = "a bad record"
+            raise StorageCorrupted("a bad record")
+        return view.get(b"x")
+
+    store.replica.damage = "" if is_found_by_the_read else "a bad record"
+    reading = asyncio.create_task(store.reads.run(read, "a read", 1))
+    await asyncio.sleep(0.0001)
+    store.replica.reset()
+    store.replica.records.write(Changes({b"x": b"rebuilt"}))
+    store.replica.damage = ""
+    assert await reading == b"rebuilt"
+
+
+@virtual_time
+async def test_a_group_closes_each_snapshot_after_a_bad_head() -> None:
+    store = Store()
+    reader = Mock(**{"get.side_effect": StorageCorrupted("a bad head")})
+    with patch.object(store.replica, "reader", return_value=reader) as opened:
+        reads = [store.reads.run(lambda *_: None, "a read", 1) for _ in range(2)]
+        results = await asyncio.gather(*reads, return_exceptions=True)
+    assert [type(result) for result in results] == [StorageCorrupted] * 2
+    assert reader.close.call_count == opened.call_count
 
 
 @pytest.fixture
