@@ -70,10 +70,16 @@ async def _answer_on_thread(runner: StateMachineRunner, queries: list[Query]) ->
 class _CoroutineQueries:
     """Answers queries with a `query` that is a coroutine function.
 
-    A task for each query would cost more than the rest of the read. So one task runs the queries in
-    sequence, and it first creates a spare task. The event loop starts the spare task only when the
-    first task waits or has ended. The spare task then does the same with the remaining queries.
-    So a batch needs two tasks if no query waits, and one task for each query if all of them wait.
+    A task for each query would make a local read about 40 % more expensive. So one task runs the
+    queries in sequence, and it first schedules a callback. The event loop runs the callback only
+    when the task waits or has ended. The callback starts another such task if queries remain. So a
+    batch needs one task if no query waits, and one task for each query if all of them wait.
+
+    A query must not affect the later queries of its task:
+
+    - The task ends after a query that has changed a context variable or has cancelled the task.
+    - A query can also keep `asyncio.current_task()`, and cancel it while a later query waits. That
+      later query then runs again in a new task. This is safe, because a query changes no state.
     """
 
     def __init__(self, runner: StateMachineRunner, background: BackgroundTasks) -> None:
@@ -84,18 +90,22 @@ class _CoroutineQueries:
 
     async def answer(self, queries: list[Query]) -> None:
         """See `AnswerQueries`. The queries stay in the list while they wait for `apply`."""
-        self._start_task(deque(queries))
+        batch_task = asyncio.current_task()
+        assert batch_task is not None
+        self._start_task(deque(queries), batch_task)
         while queries:
             last, _ = queries[-1]  # it usually ends last, so the others need no callback
             await asyncio.wait([last], timeout=_CLEANUP_SECONDS)
             queries[:] = [query for query in queries if not query[0].done()]
 
-    def _start_task(self, remaining: deque[Query]) -> None:
-        task = asyncio.create_task(self._run(remaining), context=self._variables.copy())
-        self._background.add(task)
+    def _start_task(self, remaining: deque[Query], batch_task: asyncio.Task[object]) -> None:
+        """Start a task for `remaining`, unless the batch ends. It then fails the futures itself."""
+        if remaining and not batch_task.cancelling():
+            running = self._run(remaining, batch_task)
+            self._background.add(asyncio.create_task(running, context=self._variables.copy()))
 
-    async def _run(self, remaining: deque[Query]) -> None:
-        """Run queries until none remains, or until the future of the running one ends early."""
+    async def _run(self, remaining: deque[Query], batch_task: asyncio.Task[object]) -> None:
+        """Run queries until none remains, or until this task could affect the next one."""
         task = asyncio.current_task()
         assert task is not None
 
@@ -103,7 +113,9 @@ class _CoroutineQueries:
             task.cancel()
 
         if len(remaining) > 1:
-            self._start_task(remaining)
+            # A direct call would be an endless recursion with `asyncio.eager_task_factory`.
+            asyncio.get_running_loop().call_soon(self._start_task, remaining, batch_task)
+        is_first = True
         while remaining:
             future, data = remaining.popleft()
             if future.done():
@@ -115,7 +127,10 @@ class _CoroutineQueries:
             except Exception as error:  # noqa: BLE001 - passed to the caller
                 result = error
             except asyncio.CancelledError:
-                if task.cancelling():
+                if future.done() or batch_task.cancelling():
+                    raise
+                if task.cancelling() and not is_first:  # an earlier query may be the cause
+                    self._start_task(deque([(future, data)]), batch_task)
                     raise
                 result = QueryFailed("the query was cancelled")  # by the program's code
             if future.done():
@@ -125,3 +140,15 @@ class _CoroutineQueries:
                 future.set_result(result)
             else:
                 future.set_exception(result)
+            if task.cancelling() or not _has_variables(self._variables):
+                return
+            is_first = False
+
+
+def _has_variables(expected: contextvars.Context) -> bool:
+    """Return True if the context variables of the current task have the values of `expected`."""
+    current = contextvars.copy_context()
+    try:
+        return current == expected  # no value is compared if no variable was set
+    except Exception:  # noqa: BLE001 - a changed value may refuse `==`, as an array of NumPy does
+        return False

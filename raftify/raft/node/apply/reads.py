@@ -15,9 +15,10 @@ A read without a query returns the index when this node has applied it. `read_in
 until a wrong or damaged state is repaired. A batcher for stale reads requests no index, and answers
 from the current state. `read` is for a caller that has a task, and `start` returns a future.
 
-A node has one batcher for its program. `NodeService.query` has three more: for reads on the leader,
-linearizable reads on any member, and stale reads. On a former leader it calls `fail_waiting` of the
-first one, so that the callers of waiting queries can ask the next leader.
+A node has two batchers for its program: for linearizable and for stale reads. `NodeService` has
+three more for clients: for reads on the leader, linearizable reads on any member, and stale reads.
+It calls their `fail_waiting` if this node no longer leads or its state is wrong, so that the
+clients can ask another member.
 
 Invariants:
 
@@ -203,7 +204,7 @@ class ReadBatcher:
             self._release(batch, count)
 
     def _open_batch(self, timeout: float) -> _Batch:
-        """Create a batch. Its task starts in the next iteration of the event loop."""
+        """Create a batch. It accepts reads at least until the next iteration of the event loop."""
         loop = asyncio.get_running_loop()
         batch = self._open[timeout // _TIMEOUT_STEP] = _Batch(loop.time() + timeout, timeout)
         self._batches[batch] = None
@@ -235,6 +236,9 @@ class ReadBatcher:
         """Close `batch`, wait until its read index is applied, and answer its reads."""
         loop = asyncio.get_running_loop()
         index = 0
+        if not batch.futures:
+            # `asyncio.eager_task_factory` starts this task before the first read is in the batch.
+            await asyncio.sleep(0)
         if self._round is not None and not self._round.done():
             await asyncio.wait([self._round], timeout=min(_COLLECT_SECONDS, timeout / 10))
         self._close(batch)

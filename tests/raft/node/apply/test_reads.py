@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from unittest.mock import patch
+from typing import Any
+from unittest.mock import Mock, patch
 
 import pytest
 
 from raftify import MemStorage, Raft
 from raftify.errors import DeadlineExceeded, NodeStopped, Overloaded, QueryFailed
+from raftify.raft.node.apply.queries import _CoroutineQueries
+from raftify.raft.node.apply.reads import ReadBatcher
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import make_config
 from tests.support.machines import PlainTally, Tally
@@ -41,11 +45,20 @@ class Scripted(Tally):
         self.gate: asyncio.Future[None] | None = None
 
     async def query(self, data: bytes) -> bytes:
-        self.tasks.add(asyncio.current_task())
+        task = asyncio.current_task()
+        assert task is not None
+        self.tasks.add(task)
         if data == b"wait":
             self.gate = asyncio.get_running_loop().create_future()
             await self.gate
         elif data == b"sleep":
+            await asyncio.sleep(1)
+        elif data == b"set":
+            TENANT.set(b"earlier query")
+        elif data == b"cancel later":
+            asyncio.get_running_loop().call_later(0.5, task.cancel)
+        elif data == b"cancel":
+            task.cancel()
             await asyncio.sleep(1)
         return TENANT.get()
 
@@ -121,7 +134,7 @@ async def test_a_cancelled_query_does_not_block_writes(cluster: SimulatedCluster
 
 
 @simulated(1, machine=Scripted)
-async def test_coroutines_share_a_task_but_not_the_variables_of_a_caller(
+async def test_coroutines_share_a_task_but_no_variables(
     cluster: SimulatedCluster[Scripted],
 ) -> None:
     node = await cluster.leader()
@@ -129,6 +142,61 @@ async def test_coroutines_share_a_task_but_not_the_variables_of_a_caller(
     TENANT.set(b"first caller")
     assert await asyncio.gather(*(node.raft.query(b"") for _ in range(100))) == [b"none"] * 100
     assert len(node.machine.tasks) == 1
+    results = await asyncio.gather(*map(node.raft.query, [b"", b"set", b""]))
+    assert results == [b"none", b"earlier query", b"none"]
+
+
+@simulated(1, machine=Scripted)
+async def test_a_query_that_cancels_its_task_fails_no_other_query(
+    cluster: SimulatedCluster,
+) -> None:
+    raft = (await cluster.leader()).raft
+    results = await asyncio.gather(*map(raft.query, [b"cancel later", b"sleep"]))
+    assert results == [b"none", b"none"]
+    before, failed, after = await asyncio.gather(
+        *map(raft.query, [b"", b"cancel", b"sleep"]), return_exceptions=True
+    )
+    assert (before, type(failed), after) == (b"none", QueryFailed, b"none")
+
+
+@simulated(1, machine=Scripted)
+async def test_the_stop_of_the_node_fails_a_running_coroutine(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    call = asyncio.create_task(node.raft.query(b"wait", timeout=600))
+    await asyncio.sleep(1)
+    await node.stop()
+    with pytest.raises(NodeStopped):
+        await call
+
+
+def eager(function: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., object]:
+    """Run the first step at the call, as `asyncio.eager_task_factory` of Python 3.12 does."""
+    starting = threading.Lock()
+
+    def start(*args: object) -> object:
+        assert not starting.locked(), "a recursion"
+        coroutine = function(*args)
+        try:
+            with starting, patch("asyncio.current_task", return_value=Mock(cancelling=lambda: 0)):
+                coroutine.send(None)
+        except StopIteration:
+            return asyncio.sleep(0)
+        return coroutine
+
+    return start
+
+
+@pytest.mark.parametrize(
+    ("owner", "name"), [(ReadBatcher, "_process"), (_CoroutineQueries, "_run")]
+)
+@simulated(1, machine=Scripted)
+async def test_the_tasks_of_reads_can_start_eagerly(
+    cluster: SimulatedCluster, owner: type, name: str
+) -> None:
+    raft = (await cluster.leader()).raft
+    with patch.object(owner, name, eager(getattr(owner, name))):
+        reads = asyncio.gather(*(raft.query(b"", stale=True) for _ in range(3)))
+        assert await asyncio.wait_for(reads, 5) == [b"none"] * 3
 
 
 @pytest.mark.parametrize("is_ending", [False, True])
