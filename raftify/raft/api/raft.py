@@ -650,11 +650,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         node = self._node
         question = payload(data, "a query")
         timeout = seconds(timeout, node.config.proposal_timeout)
-        if check_bool("stale", stale):
-            node.state.check_loop()
-            with node.context.latencies.read.measure():
-                return response_bytes(await node.api.query(question, timeout=timeout, stale=True))
-        response: bytes = await node.reads.read(question, timeout)
+        reads = node.stale_reads if check_bool("stale", stale) else node.reads
+        response: bytes = await reads.read(question, timeout)
         return response if type(response) is bytes else response_bytes(response)
 
     async def read_index(self, *, timeout: float | None = None) -> int:

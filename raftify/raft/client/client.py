@@ -314,6 +314,7 @@ class RaftServiceClient(MembershipChanges):
 
         Raises:
             QueryFailed: the state machine has no `query`, or `query` raised an exception.
+            PeerUnreachable: with `stale`, that node is down, or waits for the repair of its state.
         """
         question = data if type(data) is bytes else payload(data, "a query")
         if stale is not False and check_bool("stale", stale):

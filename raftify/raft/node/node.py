@@ -317,11 +317,12 @@ class RaftNode(Generic[Machine_co]):
         self.reads = ReadBatcher(
             context, runner, answer, self.leader.read_index, context.latencies.read
         )
+        self.stale_reads = ReadBatcher(context, runner, answer, None, context.latencies.read)
         self.api: NodeService = NodeService(
             context,
             raft_loop=self._raft_loop,
             requests=self._requests,
-            # The program has another batcher, so clients cannot use up its limit.
+            # The program has other batchers, so clients cannot use up its limits.
             leader_reads=ReadBatcher(
                 context, runner, answer, lambda t: self.api.read_index(timeout=t)
             ),

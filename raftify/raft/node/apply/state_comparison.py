@@ -47,6 +47,7 @@ from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Entry
 from raftify.errors import (
     DeadlineExceeded,
+    NodeStopped,
     QueryFailed,
     RaftifyError,
     Rejected,
@@ -431,12 +432,21 @@ class StateComparison:
         If this node becomes the leader first, its own state counts, because no majority has agreed
         on another state.
         """
+        state = self._state
         while self._condition.verdict is StateVerdict.DIFFERS_FROM_LEADER:
-            if self._state.is_leader:
+            if state.is_leader:
                 self._condition.trust_as_leader()
+                state.notify()  # `read_index` waits for the verdict
                 return
             await self._request_snapshot()
-            await asyncio.sleep(_REQUEST_INTERVAL)
+            try:
+                await state.wait_until(
+                    lambda: state.is_leader, timeout=_REQUEST_INTERVAL, what="the leadership"
+                )
+            except DeadlineExceeded:
+                continue
+            except NodeStopped:
+                return
 
     async def _request_snapshot(self) -> None:
         # The request is rejected while there is no leader, or a snapshot is on its way.

@@ -20,6 +20,10 @@ When this node no longer leads, the next tick fails the waiting default queries 
 that their callers repeat them at the next leader. A query that has started continues. Queries with
 the same data as the one that the state machine is running stay, too, because they could block the
 next leader.
+
+While this node's state is wrong, each tick fails the waiting `local` and `stale` queries with
+PeerUnreachable, because the repair can take long and other members can answer. The reads of the
+node's own program do not pass this class, and wait for the repair.
 """
 
 from __future__ import annotations
@@ -31,6 +35,7 @@ from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
     PeerRejected,
+    PeerUnreachable,
     SnapshotTemporarilyUnavailable,
 )
 from raftify.errors.timeouts import timed_out
@@ -129,7 +134,7 @@ class NodeService:
         return reads.start(data, timeout)
 
     def on_tick(self) -> None:
-        """Release the ended reads. On a former leader, fail the waiting queries with NotLeader.
+        """Release the ended reads, and fail the waiting queries that another member should answer.
 
         The state machine of a former leader may be stuck, so the callers should ask the next
         leader. The running query and the queries with equal data stay: they may be the cause, and
@@ -139,6 +144,15 @@ class NodeService:
             reads.on_tick()
         if not self._state.is_leader:
             self._leader_reads.fail_waiting(self._executor.not_leader)
+        if self._runner.condition.is_wrong:
+            self._local_reads.fail_waiting(self._wrong_state)
+            self._stale_reads.fail_waiting(self._wrong_state)
+
+    def _wrong_state(self) -> PeerUnreachable:
+        """Return the error after which a client with `Config.spread_reads` leaves this member."""
+        return PeerUnreachable(
+            f"{self._state.label} answers no query until its state is repaired: ask another member"
+        )
 
     # -- the first membership, and discovery ------------------------------------------------
 

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, StateDiverged
+from raftify.errors import DeadlineExceeded, PeerUnreachable, StateDiverged
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.machines import Tally
 from tests.support.simulation import follower, simulated, tally
@@ -136,6 +136,33 @@ async def test_a_member_that_differs_from_the_leader_answers_no_read_until_its_r
         assert [type(result) for result in results] == [DeadlineExceeded] * 3
         waiting = asyncio.ensure_future(node.raft.query(b"", stale=True, timeout=60))
     assert await waiting == tally(leader).encode()
+
+
+@simulated(machine=Digested)
+async def test_a_wrong_member_fails_the_queries_of_clients_at_once(
+    cluster: SimulatedCluster,
+) -> None:
+    node = await follower(cluster)
+    await node.raft.read_index()
+    condition = node.runtime._runner.condition
+    condition.differ_from_leader()
+    own = asyncio.create_task(node.raft.query(b"", stale=True, timeout=60))
+    for options in ({"stale": True}, {"local": True}):
+        with pytest.raises(PeerUnreachable, match="ask another member"):
+            await node.runtime.api.query(b"", timeout=1, **options)
+    condition.trust_as_leader()
+    assert await own == tally(node).encode()
+
+
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
+async def test_a_differing_member_answers_as_soon_as_it_leads(cluster: SimulatedCluster) -> None:
+    leader, node, _ = await diverge(cluster, "", "!", "?")
+    condition = node.runtime._runner.condition
+    with patch.object(node.runtime._comparison, "_request_snapshot", AsyncMock()):
+        await cluster.until(lambda: condition.is_wrong, timeout=INTERVAL + 10)
+        await leader.raft.transfer_leader(node.id)
+        await cluster.until(lambda: node.leads)
+        assert await node.raft.query(b"", timeout=0.2) == tally(node).encode()
 
 
 @simulated(machine=Digested)
