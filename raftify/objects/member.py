@@ -175,9 +175,14 @@ class MemberService:
 
     async def _answer_position(self, future: asyncio.Future[bytes]) -> None:
         """Answer with the start of a new watch. This needs a task: after a recovery, it waits."""
-        position = await self.history.position()
-        if not future.done():
-            future.set_result(position)
+        try:
+            position = await self.history.position()
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            if not future.done():
+                future.set_exception(self._query_error(error, "the start of a watch"))
+        else:
+            if not future.done():
+                future.set_result(position)
 
     def _query_error(self, error: Exception, label: str) -> Exception:
         """Return the error for the caller of a query whose function or store has raised `error`."""
@@ -295,7 +300,8 @@ class Member(StateCaller[S]):
         assert service is not None
         timeout = self._timeout or self._config.proposal_timeout
         deadline = Deadline(timeout)
-        if not self._is_stale:
+        # `read_index` also waits for the repair of a wrong state, which needs a leader anyway.
+        if not self._is_stale or raft.state_machine().is_wrong:
             await raft.read_index(timeout=timeout)
         limit = asyncio.timeout_at(deadline.at)
         try:

@@ -300,6 +300,9 @@ class PersistentStateMachine(StreamingStateMachine):
     damage: str = ""
     #: The message of the StorageFull after which the node waits for space, or "". The node sets it.
     lack_of_space: str = ""
+    #: True from a comparison that has found a difference until the repair. The node sets it. Code
+    #: that reads the state outside of a query must then wait with `Raft.read_index`.
+    is_wrong: bool = False
 
     @property
     def is_usable(self) -> bool:

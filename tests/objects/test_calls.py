@@ -9,8 +9,10 @@ from unittest.mock import patch
 import pytest
 
 from raftify import CommandFailed, RejectEntry, UnsupportedCommand
-from raftify.errors import ConfigError, OutcomeUnknown
+from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, QueryFailed
 from raftify.objects.leader import sessions
+from raftify.objects.prefixes import POSITION_QUERY
+from raftify.objects.watch.history import ChangeHistory
 from raftify.raft.sessions import OPEN_ENTRY
 from tests.support.states import (
     Bank,
@@ -31,6 +33,34 @@ async def test_each_node_has_its_own_writes(members: Members) -> None:
             lambda own: own.with_options(stale=True).read(Bank.balance, "ann")
         )
         assert await stale == count
+
+
+@replicated(Bank)
+async def test_a_stale_function_waits_while_the_state_is_wrong(members: Members) -> None:
+    _, node, _ = await members.roles()
+    await members.call(node, Bank.deposit, "ann")
+
+    async def read() -> object:
+        return await members.callers[node].run(
+            lambda own: own.with_options(stale=True, timeout=1).read(lambda _: "read")
+        )
+
+    condition = node.runtime._runner.condition
+    condition.differ_from_leader()
+    with pytest.raises(DeadlineExceeded, match="repair"):
+        await read()
+    condition.trust_as_leader()
+    assert await read() == "read"
+
+
+@replicated(Bank, 1)
+async def test_an_exception_fails_the_query_for_the_start_of_a_watch(members: Members) -> None:
+    [node] = await members.roles()
+    with (
+        patch.object(ChangeHistory, "position", side_effect=ValueError("secret")),
+        pytest.raises(QueryFailed, match="see the member's log"),
+    ):
+        await node.raft.query(POSITION_QUERY)
 
 
 @replicated(Bank)

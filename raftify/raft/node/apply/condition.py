@@ -67,7 +67,7 @@ class StateCondition:
 
     def __init__(self, persistent: PersistentStateMachine | None) -> None:
         #: The state machine stores `damage` and `lack_of_space`, because its code reads them, too.
-        #: It also sets `damage` itself, on any thread.
+        #: It also sets `damage` itself, on any thread. It gets a copy of `is_wrong`.
         self._persistent = persistent
         self._verdict = StateVerdict.TRUSTED
         self._divergence: StateDiverged | None = None
@@ -210,6 +210,8 @@ class StateCondition:
             )
         self._verdict = new
         self._divergence = None
+        if self._persistent is not None:
+            self._persistent.is_wrong = self.is_wrong
         if self.holds_reads and not self._is_closed:
             self._reads_released.clear()
         else:
