@@ -472,7 +472,7 @@ class RaftNode(Generic[Machine_co]):
             await self._cancel(start, stop, health)
 
     async def _restore_and_listen(self) -> None:
-        """Load the state and start the transport. Campaign if this node need not wait for that."""
+        """Load the state and start the transport. Campaign at once if `can_campaign_at_start`."""
         await load_state(
             self.context,
             runner=self._runner,

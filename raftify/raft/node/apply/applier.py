@@ -200,7 +200,11 @@ class Applier:
         self._finish_restore(Snapshot(latest.data, metadata))
 
     def wake(self) -> None:
-        """Let `run` look for work. Damage causes no other event, because any thread can set it."""
+        """Let `run` check whether the state must be rebuilt.
+
+        A state machine reports damage by setting an attribute, on any thread. That does not wake
+        `run`, so `PersistentState` calls this method at the next tick.
+        """
         self._wake.set()
 
     async def restore_file(self, snapshot: Snapshot, file: BinaryIO) -> None:
@@ -318,7 +322,7 @@ class Applier:
     def _next_command(self, low: int) -> tuple[int, StateCommand] | None:
         """Return the first command from index `low` on, and drop the earlier commands.
 
-        Those were handled already, or the state has passed them by a snapshot or at the start.
+        The earlier commands were handled already, or a snapshot or the start has skipped them.
         """
         while self._commands and self._commands[0][0] < low:
             self._commands.popleft()

@@ -18,7 +18,8 @@ only if no digest has a majority. The verdict changes only in these ways:
 
 Queries wait while the verdict is not TRUSTED. Three other facts are recorded beside the verdict:
 
-- Damage makes queries fail. A persistent state that differs from the majority counts as damaged.
+- Damage makes queries fail, unless the verdict keeps them waiting. A persistent state that differs
+  from the majority also counts as damaged.
 - A lack of disk space makes only `may_lead` False.
 - An interrupted `apply` or `restore` makes `check_intact` raise, and `may_checkpoint` False.
 
@@ -96,7 +97,7 @@ class StateCondition:
 
     @property
     def may_save_snapshot(self) -> bool:
-        """True if the state has been correct during the whole time since `begin_snapshot`."""
+        """True if the state is correct now, and was not repaired since `begin_snapshot`."""
         return self.may_snapshot and not self._was_repaired
 
     @property
@@ -204,6 +205,7 @@ class StateCondition:
         self._has_diverged_file = exists
 
     def _change_verdict(self, new: StateVerdict, *allowed_before: StateVerdict) -> None:
+        """Change a verdict in `allowed_before` to `new`, and hold or release the queries."""
         if self._verdict not in allowed_before:
             raise InvariantViolation(
                 f"the state cannot change from {self._verdict.name} to {new.name}"

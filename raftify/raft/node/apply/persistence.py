@@ -147,7 +147,7 @@ class PersistentState:
         self._state.conf_applied_index = index
 
     def on_tick(self) -> None:
-        """Start a rebuild after damage. A leader with an unusable state transfers leadership."""
+        """If the files are damaged or their disk is full, wake the applier, and try a transfer."""
         machine = self._runner.persistent
         if machine is None or machine.is_usable:
             return
@@ -157,14 +157,20 @@ class PersistentState:
             self._context.background.add(self._transferring, "transfer leadership")
 
     async def close(self, log_bytes: int) -> None:
-        """Close the state machine, with a checkpoint if its state is that of `applied`."""
+        """Close the state machine. Pass it a checkpoint if the next start may use its files.
+
+        Args:
+            log_bytes: the size of the entries that were applied since the latest snapshot.
+        """
         machine, state, runner = self._runner.persistent, self._state, self._runner
         if machine is None or not self._is_open:
             return
         runner.is_stopping.set()
         data = None
         if runner.condition.may_checkpoint and state.applied:
-            with suppress(StorageError):  # a received snapshot has replaced the log
+            # `term` raises if a received snapshot has replaced the log, and is not restored yet.
+            # The files are obsolete then, so they get no checkpoint.
+            with suppress(StorageError):
                 term = self._storage.term(state.applied)
                 checkpoint = self._owner(), state.applied, term, state.membership.index, log_bytes
                 data = _CHECKPOINT.pack(*checkpoint) + runner.sessions.encode()

@@ -1,9 +1,9 @@
 """ReadBatcher: lets concurrent reads share their work (thesis section 6.4).
 
-A linearizable read needs a read index: the leader's commit index, which a quorum confirms with a
-round of heartbeats. The node must then apply that index before it answers. A round, a timer and a
-thread switch for each read would cost far more than the read. So reads that begin together, and
-have about the same timeout, form a batch. One task does the work for the whole batch.
+A linearizable read needs a read index: the leader's commit index, which by default a quorum
+confirms with a round of heartbeats. The node must then apply that index before it answers. A round,
+a timer and a thread switch for each read would cost far more than the read. So reads that begin
+together, and have about the same timeout, form a batch. One task does the work for the whole batch.
 
 Example: 100 queries arrive at node 2. The first one opens a batch, and the others join it until its
 task starts. The task closes the batch, gets read index 7 from the leader, and waits until node 2
@@ -127,7 +127,8 @@ class ReadBatcher:
     def fail_waiting(self, make_error: Callable[[], RaftifyError]) -> None:
         """Fail the queries that wait for their read index or for the state machine.
 
-        The query that the state machine is running stays, and so do the queries with equal data.
+        The query that the state machine is running stays. The runner knows only its data, so the
+        queries with equal data stay, too.
         The queries that a `Service` has started also stay: they do not wait for the state machine.
         """
         running = self._runner.running
@@ -140,7 +141,8 @@ class ReadBatcher:
     def on_tick(self) -> None:
         """Release the reads that have ended while a slow read keeps their batch alive.
 
-        Their data is dropped, too. The transport no longer counts its bytes, so it has no limit.
+        The data of their queries is dropped, too. The transport no longer counts the bytes of an
+        ended query, so nothing else would limit this memory.
         """
         for batch in list(self._batches):
             batch.queries[:] = [(f, b"" if f.done() else query) for f, query in batch.queries]

@@ -16,7 +16,7 @@ The runner also adds the parts that the user's code does not see:
   stored result and is not applied again. If the table was ever used, a snapshot begins with it.
 - It omits the entries that a state machine with `applied_index` has stored already.
 - It repeats `apply`, `reset` and `read_snapshot` of a `PersistentStateMachine` while they raise
-  StorageFull. It repeats no other call.
+  StorageFull, until the node stops. It repeats no other call.
 - It converts exceptions. RejectEntry in `apply` becomes the result of that entry, and any other
   exception there becomes StateMachineError. Those of `restore` and `snapshot` become
   StateMachineError, too, but NodeStopped and most StorageErrors pass unchanged. An exception in a
@@ -30,8 +30,8 @@ Invariants:
 - After an `apply` or `restore` that raised or was cancelled, the state is incomplete. Reads and
   snapshots of it fail.
 - A query waits while the state differs from that of other members, or the start has not yet checked
-  that (`StateCondition` knows it). A digest does not wait, because that check needs it. Both fail
-  while a `PersistentStateMachine` has damaged files.
+  that (`StateCondition` knows it). A digest does not wait, because that check needs it. A read that
+  does not wait fails while a `PersistentStateMachine` has damaged files.
 """
 
 from __future__ import annotations
@@ -100,8 +100,8 @@ _QUERY_SECONDS: Final = 0.002
 #: Minimum seconds until a call is repeated after StorageFull. If the failed call took longer, the
 #: pause is as long as that call.
 _SPACE_RETRY_SECONDS: Final = 0.2
-#: The reads with which `StateComparison` checks the state. So they must not wait for its result,
-#: the `StateVerdict`, as all other reads do.
+#: The reads with which `StateComparison` checks the state. All other reads wait for the result of
+#: that check, the `StateVerdict`. These reads must not, because they produce the result.
 _DIGEST_OPERATIONS: Final = ("digest", "start_digest")
 
 
@@ -425,8 +425,8 @@ class StateMachineRunner:
         state.
 
         Returns None, and the caller must discard the sink, in these cases: `get_metadata` returned
-        None; the state is newer than that index (see `stored_index`); or the state was not trusted
-        at some time during the call.
+        None; the state is newer than that index (see `stored_index`); or the state is not trusted,
+        or was repaired during the call.
         """
         machine, loop = self.state_machine, asyncio.get_running_loop()
         file = _SnapshotWriter(sink)

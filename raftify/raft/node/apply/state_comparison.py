@@ -17,7 +17,8 @@ The reaction of a member with another digest depends on the case:
   and stops with StateDiverged. With `Config.accept_state_difference_until` it continues instead.
   A `PersistentStateMachine` always waits for a leader's snapshot, as the likely cause is its disk.
 - No majority is possible: the leader's digest counts. The member requests the leader's snapshot,
-  and continues. If missing answers could still give a majority, the next comparison decides.
+  and still applies entries. If it becomes the leader first, its own state counts. If missing
+  answers could still give a majority, the next comparison decides.
 
 At the start, `check_replay` applies the log up to the last digest of a majority, and compares. A
 difference that is not accepted stops the node. But if `DIVERGED` exists already and there are other
@@ -30,7 +31,7 @@ still votes. It stops if no snapshot arrives within `Config.snapshot_timeout`.
 Invariants:
 
 - A digest describes the state after exactly the `CompareStates` entry. A member that has no digest
-  for that index is not judged.
+  for that index is not judged, except by `DIVERGED` at its start.
 - A member that stops or needs a snapshot first marks its state as wrong in `StateCondition`. That
   stops its queries and snapshots.
 - A wrong state changes no log entry and no vote, so the member keeps its log.

@@ -1,25 +1,29 @@
 """AutomaticTransfer: moves leadership away from a degraded or unwanted leader (decision 43).
 
 Raft replaces only a silent leader. A leader with a slow disk, event loop, state machine or network
-still sends heartbeats, and delays all writes. `ClusterHealth` compares the measurements of the
-members. A member that is much slower than others is *suspect* at once, and *degraded* if that
-lasts. An active member that is not suspect is *healthy*. This module decides when to transfer, and
-`LeaderTransfer` does it. At each tick, the leader checks three cases:
+still sends heartbeats, and delays all writes. `ClusterHealth` compares the members once per
+election timeout. A member that is much slower than others is *suspect* at once, and *degraded*
+after three comparisons in a row. An active member that is not suspect is *healthy*. This module
+decides when to transfer, and `LeaderTransfer` does it. At each tick, the leader checks three cases:
 
 1. It is degraded, and hangs: a write has exceeded `Config.disk_stall_timeout`, or a call of the
-   state machine 10 s. It transfers at once, also to a voter that is slow but twice as fast, if the
-   others have a quorum without it. If its disk hangs and a transfer cannot succeed, it may step
-   down, so that the others elect a leader.
+   state machine 10 s. It transfers at once to a voter that is at least twice as fast, also to a
+   suspect one, if the others have a quorum without it.
 2. It is degraded, and only slow. It transfers after a delay, the *hold-down*, if the other healthy
    voters form a quorum. If its disk or state machine is the cause, much faster voters count, too.
 3. It is not degraded, but its `RaftConfig.priority` is negative. When it has led for 2.5 election
    timeouts plus the hold-down, it transfers to a healthy voter that has caught up, runs the same
    program version, and has a higher priority.
 
+In case 1, a leader whose *disk* hangs can step down instead, so that the others elect a leader. It
+does so if a voter is twice as fast, and one of these holds: the target is not ready to lead; three
+attempts in a row have failed; or the others have no quorum, and its disk lacks committed entries.
+
 The hold-down prevents a cycle if the load makes each leader slow. Example, with an election timeout
-of 1 s: node 1 is degraded, and transfers to node 2 at once. Node 2 must be degraded for 5 s before
-it transfers, the next leader for 15 s, and so on up to 405 s. Each replacement of a suspect leader
-counts for 30 minutes. Each member counts them itself, so the next leader knows its hold-down.
+of 1 s: node 1 transfers to node 2 as soon as it is degraded. Node 2 transfers only when it has been
+suspect as the leader for 5 s, the next leader after 15 s, and so on up to 405 s. Each member counts
+the replacements of suspect leaders that it has seen in the last 1,800 election timeouts, so the
+next leader knows its hold-down.
 
 Invariants:
 
@@ -48,14 +52,16 @@ from raftify.raft.wire.report import MemberHealth
 #: The hold-down, by the number of suspect leaders that were replaced within `_MEMORY`.
 _HOLD_DOWNS: Final = (0, 5, 15, 45, 135, 405)
 _MEMORY: Final = 1800
-#: After leading for this time, a node has probes that the others have sent during its leadership.
+#: A leader with a negative priority waits for this time before it chooses a target. It then has
+#: health probes that the others have sent during its leadership.
 _FRESH_PROBES: Final = 2.5
 #: The longest time between two attempts. A failed one stops writes for an election timeout.
 _MAX_RETRY: Final = 32
 #: The value of `_retry` after the third attempt in a row. A leader whose disk hangs then steps down
 #: instead of trying again.
 _LAST_RETRY: Final = 8
-#: A suspect voter counts as healthy if it is this many times faster than a stalled leader.
+#: After the hold-down, a leader with a slow disk or state machine also counts a suspect voter as
+#: healthy if that voter is this many times faster. A leader that hangs uses the factor 2 instead.
 _MUCH_FASTER: Final = 5
 
 
@@ -96,11 +102,11 @@ class AutomaticTransfer:
             self._leave_to_preferred(now)
 
     def _hold_down(self, now: float) -> float:
-        """Return the seconds for which this leader must be degraded before it transfers."""
+        """Return the seconds of the hold-down, which grows with the recent replacements."""
         return self._unit * _HOLD_DOWNS[sum(now - at < _MEMORY * self._unit for at in self._moves)]
 
     def _leave_degraded(self, found: Problem, since: float, now: float) -> None:
-        """Transfer or step down if that helps. This leader has been degraded since `since`.
+        """Transfer or step down if that helps. This node has been suspect since `since`.
 
         `among` are the possible targets. `quorum` are the voters that must be able to commit
         without this node.
@@ -138,12 +144,14 @@ class AutomaticTransfer:
         Its heartbeats prevent an election. `to` is the target, or 0 if the others have no quorum.
         """
         if to:
-            # A target that is not ready may need entries from the hanging disk to catch up.
+            # A transfer to a target that is not ready would probably fail, for example because the
+            # entries that the target lacks must be read from the hanging disk.
             has_failed = self._retry >= _LAST_RETRY and self._is_repeated(now)
             return has_failed or not self._transfer.is_ready(to)
-        # Without a quorum of the others, this leader stays as long as it can serve reads. It cannot
-        # if its disk lacks committed entries. One of them can also be a membership change that
-        # gives the others a quorum.
+        # The others seem to have no quorum, so this leader stays while it can still answer reads.
+        # A read waits until the committed entries are applied, and this node applies only entries
+        # that are on its disk. So it steps down if its disk lacks a committed entry. That entry can
+        # also be a membership change after which the others do have a quorum.
         return self._state.committed > self._context.raw.status().persisted
 
     def _leave_to_preferred(self, now: float) -> None:
@@ -167,6 +175,7 @@ class AutomaticTransfer:
         return now - self._next_attempt < _MAX_RETRY * self._unit
 
     def _start(self, to: int, now: float) -> None:
+        """Start a transfer to `to` in a task, and set the earliest time of the next attempt."""
         self.attempts += 1
         self._retry = min(2 * self._retry, _MAX_RETRY) if self._is_repeated(now) else 2
         self._next_attempt = now + self._retry * self._unit

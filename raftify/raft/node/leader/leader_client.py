@@ -16,8 +16,8 @@ The calls of clients are *forwarded*. They use a separate connection, and each a
 four election timeouts for a leader, so that the client can try another member. If this node leads,
 a client's `propose` or `request` goes directly to its `NodeApi`, and is not repeated here.
 
-When the leader changes, this node checks whether the former leader still responds. If not, it
-closes the connection, so that the pending requests fail without waiting for their deadlines.
+When this node learns of a new leader, it checks once whether the former leader still responds. If
+not, it closes the connection, so that the pending requests fail before their deadlines.
 
 Invariants:
 
@@ -134,14 +134,14 @@ class LeaderClient:
         """Wait until this node has applied the request to which `leader` responded with `result`.
 
         Raises:
-            LocalApplyPending: not before `deadline`, or this node stopped.
+            LocalApplyPending: `deadline` has passed, or this node has stopped.
         """
         state = self._state
         if isinstance(result, Membership):
             index = result.index
 
             def is_applied() -> bool:
-                # A removed node does not receive the membership without it.
+                # If the change has removed this node, the leader may never send it the entry.
                 return state.membership.index >= index or not result.is_member(state.node_id)
 
             await self._wait_for_effect(is_applied, result, deadline, what)

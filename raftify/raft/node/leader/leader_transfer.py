@@ -5,12 +5,12 @@ asks it to campaign. This module chooses the target, starts the transfer, and wa
 Writes stop meanwhile, so a bad target costs an election timeout, or more with slow disks. The
 callers decide when a transfer is needed, for example `AutomaticTransfer` and the shutdown.
 
-`choose` ranks the *active* voters: those that were not silent for an election timeout. The most
-important criterion is that a voter is *ready*: it has the entries that were committed half an
-election timeout ago, no transfer to it has failed recently, and it has not reported in its health
-probe that it cannot lead. Then `choose` prefers, in this order, a voter that runs the leader's
-program version, is not much slower than others, has a higher priority, has just finished a
-snapshot, and has the longest log.
+`choose` ranks the *active* voters: those that were not silent for an election timeout. For a new
+leader, all voters are active at first. The most important criterion is that a voter is *ready*: it
+has the entries that were committed half an election timeout ago, no transfer to it has failed
+recently, and it has not reported in its health probe that it cannot lead. Then `choose` prefers, in
+this order, a voter that runs the leader's program version, is not much slower than others, has a
+higher priority, has just finished a snapshot (if the caller says so), and has the longest log.
 
 Example: leader 1 shuts down. Node 2 has the higher priority, but lags by some seconds. So node 3 is
 chosen. If the connection to node 3 fails during the transfer, node 1 aborts it at once. Node 3 then

@@ -11,9 +11,9 @@ next step depends on the number of entries that were sent.
 
 Example: the commit index is 900,000, and node 2 has 100,000 entries. A step sends 3,000 entries.
 The next step follows after 60 ms (50,000 entries per second) or after 2,000 new commits (1.5 old
-entries for each new one), whichever is first. So node 2 gains on the leader at any write rate. If
-nothing was committed for 0.1 s, each iteration of RaftLoop sends a step, because the cluster is
-idle or needs node 2 for its quorum.
+entries for each new one), whichever is first. So the limit lets node 2 gain on the leader at any
+write rate. If nothing was committed for 0.1 s, each iteration of RaftLoop sends a step, because the
+cluster is idle or needs node 2 for its quorum.
 
 Invariants:
 
@@ -49,7 +49,7 @@ _IDLE_SECONDS: Final = 0.1
 
 @dataclass(slots=True)
 class _Pause:
-    """When the next step is due: at a time of the event loop or at a commit index, if earlier."""
+    """The next step is due at `time`, or as soon as the commit index reaches `committed`."""
 
     time: float
     committed: float

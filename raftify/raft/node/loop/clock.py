@@ -82,7 +82,8 @@ class LeaderClock:
             return payloads
         context, state = self._context, self._context.state
         now = self._new_stamp = asyncio.get_running_loop().time()
-        # `leader_since` is set at the end of the iteration in which this node became leader.
+        # `leader_since` is set only at the end of the iteration in which this node became leader.
+        # Until then it is that of an earlier term, so the stamp adds no elapsed time.
         is_known = state.is_leader and state.term == context.raw.term
         start = max(self._last_stamp, context.activity.leader_since) if is_known else now
         time = max(int(context.wall_clock() * MICROSECONDS), 1)

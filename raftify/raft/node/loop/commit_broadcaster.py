@@ -11,12 +11,13 @@ carries the commit index 7. Otherwise the leader sends heartbeats, which carry i
 last commit.
 
 A follower waits: it has forwarded a proposal, and its caller continues only when the follower has
-applied the entry. When the leader returns such a result, it calls `broadcast_commits`. That sends
-the commit index at once, and turns the messages of the core on until a second has passed without
-such a call.
+applied the entry. When the leader returns such a result, it calls `broadcast_commits`. The first
+call sends the commit index at once, and turns the messages of the core on. Later calls send
+nothing, and only keep these messages on. They are turned off after a second without a call.
 
-Linearizable reads on a follower are not delayed, because the heartbeats that confirm the leader
-carry the commit index, too. The leader itself commits and applies entries without any delay.
+By default, linearizable reads on a follower are not delayed, because the heartbeats that confirm
+the leader carry the commit index, too. `ReadOnlyOption.LEASE_BASED` sends no such heartbeats, so a
+read can then wait for the 10 ms. The leader itself commits and applies entries without any delay.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class CommitBroadcaster:
     def __init__(self, context: NodeContext) -> None:
         self._raw = context.raw
         self._queue = context.queue
+        #: The time of the event loop at which the effect of `broadcast_commits` ends.
         self._broadcast_until = 0.0
         #: The leader's commit index, and the last commit index that was sent to the followers.
         self._committed = 0
@@ -56,7 +58,11 @@ class CommitBroadcaster:
             self._timer = loop.call_later(_DELAY, self._on_timer)
 
     def on_sent(self) -> None:
-        """Record that appends with the current commit index were sent to all followers."""
+        """Record that the leader has appended proposals, whose appends carry the commit index.
+
+        A follower whose replication is paused gets no such append. It learns the commit index from
+        a later append or heartbeat.
+        """
         self._sent = self._raw.committed
 
     def on_tick(self, now: float) -> None:
@@ -65,7 +71,7 @@ class CommitBroadcaster:
             self._raw.skip_bcast_commit(skip=True)
 
     def broadcast_commits(self) -> None:
-        """Send the commit index to the followers without delay, also after the next commits.
+        """Let the core send each new commit index for a second. If it did not yet, send it now.
 
         Called when a follower receives the results of its proposals. The follower waits until it
         has applied them, too, so each delay would add to the latency of its callers.

@@ -1,4 +1,4 @@
-"""LogWriter makes Readies durable. WriteBehindLog shows the core entries that are being written.
+"""LogWriter writes Readies to the disk. WriteBehindLog lets the core read them meanwhile.
 
 For each Ready of the core, RaftLoop submits a *batch*: its snapshot, entries and hard state, and a
 changed membership. A flush takes milliseconds, and RaftLoop must not wait for it. So `LogWriter`
@@ -15,8 +15,9 @@ in a crash, the node learns it again (decision 7).
 
 The core expects to read the entries 7 to 9 from its storage as soon as their Readies are submitted.
 `WriteBehindLog` is that storage: it returns entries from memory until they are durable, and all
-others from the disk. When the core needs a snapshot for a follower, it requests one if none is new
-enough, and withholds it while this node's state differs from that of other members.
+others from the disk. The core also asks it for the snapshot that a follower needs. If the latest
+snapshot is too old for that follower, `WriteBehindLog` requests a new one from `SnapshotManager`.
+While this node's state is known to differ from that of other members, the core gets no snapshot.
 
 `LogWriter` also measures the duration of flushes, for the health probes and for `SlowDisks`.
 
@@ -101,16 +102,20 @@ class LogWriter:
         return 0.0 if self._write is None else now - self._write_start
 
     def flush_seconds(self, now: float) -> float | None:
-        """Return `MemberHealth.disk_seconds`: the median of the samples, or None if they are old.
+        """Return the typical seconds of a flush, or None if none was sampled for a minute.
 
-        If the running write has taken longer already, return its age.
+        The result is the median of the last three samples. If the running write has taken longer
+        already, it is the age of that write. The health probes send it as `disk_seconds`.
         """
         is_recent = self._flushes and now - sum(self._flushes[-1]) < _FLUSH_MEMORY
         typical = median_low(seconds for _, seconds in self._flushes) if is_recent else None
         return typical if self._write is None else max(typical or 0, self.stalled_for(now))
 
     def is_single_flush(self) -> bool:
-        """Return `MemberHealth.is_single_flush`."""
+        """Return True if only one flush was sampled since the start, and no write is running.
+
+        `flush_seconds` is then the time of that flush, which can have been a short stall.
+        """
         return len(self._flushes) == 1 and self._write is None
 
     async def run(self) -> None:
@@ -239,6 +244,8 @@ def _truncate_and_append(entries: list[Entry], new: Sequence[Entry]) -> None:
 
 
 class _InFlightBatch(NamedTuple):
+    """The Ready `number`, whose entries or snapshot are not durable yet."""
+
     number: int
     #: Index of the first entry, or 0 if the batch has none.
     first_index: int
@@ -249,7 +256,7 @@ class WriteBehindLog:
     """The core's view of the log: the storage, and on top of it the batches that are being written.
 
     The core reads the entries of a Ready as stored as soon as the Ready was passed to LogWriter
-    (see `Ready`, point 5). This class returns them until the storage has them.
+    (see `Ready`, point 5). This class returns the entries until the storage has them.
 
     `on_missing(index, to)` is called when the core needs a snapshot that does not exist. The core
     requests it again at the follower's next response.

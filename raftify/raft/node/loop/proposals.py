@@ -16,9 +16,10 @@ has replaced it, and the caller gets ProposalDropped. Usually this node notices 
 lost its leadership, and RaftLoop fails the future with OutcomeUnknown.
 
 Reads: all reads of one iteration form a *round*, which is one `read_index` request to the core.
-When a quorum has confirmed the leader, `ReadWaiters` gives the read index to all reads of the
-round. The callers then wait until that index is applied, and run their queries (`ReadBatcher`).
-Beyond `Config.max_pending_requests` waiting reads, a new one fails with Overloaded.
+By default, the core answers when a quorum has confirmed the leader. `ReadWaiters` then gives the
+read index to all reads of the round. The callers wait until that index is applied, and run their
+queries (`ReadBatcher`). Beyond `Config.max_pending_requests` waiting reads, a new one fails with
+Overloaded.
 
 Invariants:
 

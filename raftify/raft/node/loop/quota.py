@@ -3,9 +3,10 @@
 A failed write stops a node, so clients that fill all disks would stop the cluster. Therefore each
 node computes how many bytes of entries it can still store (decision 25). It leaves room for the
 next snapshots, and for a *reserve* (`Config.storage_reserve_bytes`). Membership changes, internal
-commands and the empty entries of new leaders are not limited here, and use the reserve. All other
-proposals count as entries of clients. The storage thread measures the space every second, and more
-often while the log grows fast. In between, the node subtracts each entry that it accepts (`admit`).
+commands and the empty entries of new leaders use the reserve, and are not refused (only id
+reservations can be, see `request_id`). All other proposals count as entries of clients. The storage
+thread measures the space every second, and more often while the log grows fast. In between, the
+node subtracts each entry that it accepts (`admit`).
 
 - A follower reports its space in its responses, and shortens an append to the entries that fit.
 - The leader refuses a proposal with QuotaExceeded unless it fits on the leader and on a quorum. An
@@ -116,6 +117,7 @@ class StorageQuota:
         #: True if that entry came from the leader. This node can then store no later entries
         #: either, so it reports no space.
         self._is_behind = False
+        #: True if a snapshot of the leader did not fit since the last measurement.
         self._has_refused_snapshot = False
         #: The space that the other nodes have reported in the term `_reports_term`.
         self._reports: dict[int, _Report] = {}
@@ -143,7 +145,7 @@ class StorageQuota:
 
     @property
     def _available(self) -> int:
-        """The space for entries now: the last measurement, minus the entries that it lacks."""
+        """The measured space, minus the accepted entries that the measurement does not include."""
         return self._measured - (self._admitted - self._counted)
 
     @property
@@ -187,7 +189,7 @@ class StorageQuota:
         )
 
     async def run(self, transfer: LeaderTransfer) -> None:
-        """Measure until cancelled. Transfer leadership if a quorum of other nodes has space."""
+        """Measure until cancelled. A leader that lacks space tries to transfer its leadership."""
         loop = asyncio.get_running_loop()
         had_space_at = loop.time()
         while True:

@@ -187,7 +187,8 @@ class RaftLoop:
                     message = self._quota.limit_append(message)
                 elif message.msg_type in REPORTS:
                     self._quota.on_report(message)
-                    # `MembershipMonitor` sends responses of an old term, which report no state.
+                    # The contact messages of `MembershipMonitor` are responses of an old term. They
+                    # never set `lacks_state`, so they must not count as a report.
                     if message.term == self._raw.term:
                         self._activity.record_state(message.from_, is_lacking=message.lacks_state)
                 self._raw.step(message)

@@ -18,11 +18,11 @@ Example: a caller replaces voter 3 by the new node 4.
 
 Four other calls append an internal command, which changes `Membership` but no role:
 
-- `request_id` reserves an id for a node that will join. A repeated request returns the same id, and
-  any member can answer it while no leader is known.
+- `request_id` reserves an id for a node that will join. A repeated request returns the same id. A
+  member that knows no leader answers it, too, if its membership has the reservation.
 - `set_peers` changes the addresses and names of members.
 - `block_machines` forbids or allows that machines join. It removes no member.
-- `raise_feature_level` succeeds only if all members respond and support the new level.
+- `raise_feature_level` raises the level only if all members respond and support the new one.
 
 `wait_for_member` waits until a member has caught up, and appends nothing.
 
@@ -31,7 +31,8 @@ Invariants:
 - A new leader proposes no configuration change before it has committed an entry of its term.
 - The last checks and the proposal are one call on the task of RaftLoop, so the membership cannot
   change between them.
-- A configuration change without an effect appends no entry, so a caller can repeat a change.
+- Outside a joint configuration, a configuration change without an effect appends no entry, so a
+  caller can repeat a change.
 - Step 1 is not undone if a later step fails or times out. So each later `Rejected`, which would
   promise that the call had no effect, reaches the caller as OutcomeUnknown.
 """
@@ -99,7 +100,7 @@ _FREE_IDS: Final = 16
 
 
 class MembershipService:
-    """Implements the membership calls of `NodeApi`. Other nodes usually raise NotLeader."""
+    """Implements the membership calls of `NodeApi`. Most raise NotLeader unless this node leads."""
 
     def __init__(
         self,
@@ -188,7 +189,8 @@ class MembershipService:
         """Do the same as `change_config`, but add new voters immediately."""
 
         def propose(future: asyncio.Future[Membership], deadline: float) -> None:
-            # While another change is pending, the core rejects this one.
+            # It is sufficient to check the applied membership: while an earlier configuration
+            # change is not applied yet, the core rejects this one.
             check_index(self._state.membership, if_index)
             if not force:
                 self._check_conf_change(change)
@@ -332,7 +334,7 @@ class MembershipService:
     async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
         """Wait until member `node_id` has a state, and all entries that were committed before.
 
-        Returns the index of the last one.
+        Returns the leader's commit index from the start of the call.
 
         Raises:
             ConfChangeRejected: the node is not a member.

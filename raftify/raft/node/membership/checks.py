@@ -7,9 +7,9 @@ changes. They have no side effects; `changes.py` calls most of them, and propose
 
 `normalize_conf_change` applies to each change, also with `force=True`:
 
-- It refuses an id that was removed or belongs to another store, a new node of a blocked machine,
-  and a change that leaves no voter. It refuses the address of another member, unless the machine of
-  that member joins again with a new id.
+- It refuses to add an id that was removed or belongs to another store, or a new node of a blocked
+  machine. It refuses a change that leaves no voter. It refuses the address of another member,
+  unless the machine of that member joins again with a new id.
 - It rewrites the change of a joining node (`Peer.is_joining`). A repeated join does not demote a
   node that is a voter by now. An earlier, unfinished join of the same machine is removed.
 - It drops the addition of a voter whose `Peer.initial_role` is LEARNER. `add_learner` sends such a

@@ -11,9 +11,10 @@ after its removal. So each node checks its own `Peer` in the membership once per
 - The node is a learner, and its leader is silent: it contacts all members. It may have been removed
   while it was down, or the leader may have its old address. A voter campaigns instead.
 
-To contact a member, the node sends a heartbeat response of term 1. Only the handshake before this
-message matters. A member learns this node's address from the handshake, or rejects it with
-NodeRemoved. Other parts of the node can request such contacts, too (`contact_members`).
+To contact a member, the node sends a heartbeat response of term 1. Its purpose is that the member
+checks this node's handshake. The transport sends a handshake only when it opens a stream, but the
+member checks that handshake again for each batch of messages. So the member learns this node's
+address, or rejects it with NodeRemoved. Other parts can request contacts, too (`contact_members`).
 
 Example: node 3 applies its own removal. It must not stop yet, because the others may need its vote
 to learn that the removal is committed (etcd-io/etcd#10563). So it contacts the nodes 1 and 2 again
@@ -23,7 +24,9 @@ it, or when the leader confirms that a majority has persisted the removal.
 Invariants:
 
 - This module never stops the node itself.
-- A contact message has no effect on terms, elections or the leader's quorum check.
+- A contact message has no effect on elections or the leader's quorum check: a cluster starts in
+  term 1, so each leader has a higher term, and its core drops the message. But the receiver's
+  `PeerActivity` counts it as a message of this node.
 - At most one request to update the `Peer` runs at a time.
 """
 
@@ -97,7 +100,7 @@ class MembershipMonitor:
         return replace(own, store_id=store_id, peer_address=state.peer_address)
 
     def _check_leader(self) -> None:
-        """Contact the members if this learner had no contact with a leader for a long time.
+        """Contact the members if this learner has heard no leader for an election timeout.
 
         A voter contacts the others by campaigning. A learner only sends responses. It may have been
         removed while it was down, or the leader may have its old address.
@@ -110,7 +113,8 @@ class MembershipMonitor:
     def contact_members_soon(self) -> None:
         """Call `contact_members` at the next tick.
 
-        This follows each rejection. Without the delay, messages and rejections would follow each
+        `PeerServiceImpl` calls this after a verified NodeRemoved or StoreIdMismatch that is not yet
+        sufficient to stop the node. Without the delay, messages and rejections would follow each
         other as fast as the network allows.
         """
         self._contact_requested = True
@@ -133,19 +137,20 @@ class MembershipMonitor:
         self.contact_members()
 
     def _announce_store_id(self) -> None:
-        """Let the members record this node's proof until the log has its store id (decision 19).
+        """Contact the members while the membership lacks this node's store id (decision 19).
 
-        Without it they could not detect that this node lost its disk and returned with an empty
-        one. Followers may have no other reason to contact each other before the first election. The
-        announcement is repeated, because a member may be unreachable, or may not know the
-        membership yet and record nothing.
+        They record the proof of the store id in the handshake. Without that proof they could not
+        detect that this node lost its disk and returned with an empty one. Followers may have no
+        other reason to contact each other before the first election. The announcement is repeated,
+        because a member may be unreachable, or may not know the membership yet and record nothing.
         """
         self._send_handshakes(self._state.membership.peers.keys() - {self._state.node_id})
 
     def _send_handshakes(self, node_ids: AbstractSet[int]) -> None:
-        # The message has no effect in Raft; the handshake before it matters. It must not have this
-        # node's term. A higher one would depose a leader that cannot reach this node, and with an
-        # equal one the leader would count this node as active in its quorum check.
+        """Send a message to each of `node_ids`, so that it checks this node's handshake."""
+        # The message must not have this node's term. A higher term would depose a leader that
+        # cannot reach this node. With an equal term, the leader would count this node as active in
+        # its quorum check. Term 1 is safe: it is the term of the first log, and never has a leader.
         self._transport.send(
             [
                 Message(

@@ -78,7 +78,7 @@ class VoterRemoval:
     async def transfer_leadership(
         self, change: ConfChangeV2, membership: Membership, *, timeout: float
     ) -> None:
-        """Transfer leadership to a voter that remains after `change`.
+        """Try to transfer leadership to a voter that remains after `change`. Ignore a failure.
 
         If a leader removed itself, it could stop before the others know that the change is
         committed. Of two voters, the other one could then not be elected.
@@ -208,9 +208,9 @@ class VoterRemoval:
 def check_not_removed(node_id: int, state: NodeState, removal: VoterRemoval) -> None:
     """Raise NodeRemoved if node `node_id` was removed from the cluster.
 
-    The node stops when it receives this error. So the removal must be on this node's disk: after a
-    crash, this node could otherwise need the vote of the stopped node to learn of the removal. A
-    node that was removed itself does not answer for the cluster.
+    The removed node can stop because of this error. So the removal must be on this node's disk:
+    after a crash, this node could otherwise need the vote of the stopped node to learn of the
+    removal. If this node was removed itself, it raises nothing: it cannot answer for the cluster.
     """
     known = state.durable_membership
     if known.was_removed(node_id) and not known.was_removed(state.node_id):

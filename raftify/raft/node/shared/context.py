@@ -19,7 +19,7 @@ Invariants:
 
 - This class keeps addresses only in memory, and never changes the membership.
 - The latest address for a member is used. But a suggestion, which can be old, is ignored for 10 s
-  after a handshake of that member.
+  after a handshake of that member. Each batch of messages on its stream counts as a handshake.
 - The addresses of at most 16 non-members are kept, because a caller can invent ids.
 """
 
@@ -45,8 +45,8 @@ from raftify.raft.transport.interface import Transport
 
 #: Number of callers outside the membership whose addresses are kept. The oldest is dropped first.
 _MAX_NON_MEMBERS: Final = 16
-#: Seconds for which the address in a handshake has priority. An answer to Discover is used for
-#: no longer, so after this time it is not older than the handshake.
+#: Seconds for which the address in a handshake has priority over a suggestion. `Discovery` uses an
+#: answer for at most this time. So an answer that is suggested later is newer than the handshake.
 _HANDSHAKE_PRIORITY: Final = 10.0
 
 

@@ -14,8 +14,9 @@ moment raises NotLeader instead of running the function.
 Invariants:
 
 - The queue is used only on the event loop of the node, so it needs no lock.
-- If the limit for messages is reached, the sender waits. If the limit for proposals is reached, a
-  proposal fails at once with Overloaded. Function calls have no limit.
+- If `Config.max_pending_requests` messages are queued, the sender waits. If as many proposals are
+  queued, a proposal fails at once with Overloaded. Proposals that `RaftLoop` has taken do not
+  count. Function calls have no limit.
 - A proposal above `Config.max_proposal_bytes` fails at once with ProposalTooLarge.
 - Ticks do not accumulate. After a blocked event loop, many ticks at once would start an election.
 - `RaftLoopExecutor` skips a function if its caller has stopped waiting before the function's start.
@@ -246,7 +247,7 @@ class RaftLoopExecutor:
 
         Raises:
             NotLeader: `leader_only` is set and this node does not lead.
-            DeadlineExceeded: no result within `timeout` seconds. The function may still run.
+            DeadlineExceeded: no result within `timeout` seconds. The function may have run.
             NodeStopped: the node is not running.
         """
         self._state.check_loop()

@@ -16,7 +16,8 @@ return at once if the condition is true already, and raise DeadlineExceeded afte
 
 The module has three more classes:
 
-- `PeerActivity`: when each peer last sent a message, its versions, and its reconnects.
+- `PeerActivity`: when this node last got a Raft message from each peer (a health probe does not
+  count), and the peer's versions and reconnects.
 - `StateMachineCall`: marks the code that runs inside a call of the state machine.
 - `RuntimeConfig`: switches for the ticks, heartbeats and elections of a running node.
 
@@ -69,7 +70,8 @@ class StateMachineCall:
         self.name = name
         #: The time of the event loop at the start of the call.
         self.start = start
-        #: False while the call yields to other code.
+        #: True during the call, also while its coroutine waits. False while the runner yields to
+        #: the event loop between two entries.
         self.is_active = False
         #: For the log line about a stuck call: the running query, the task that makes the call, and
         #: the id of the thread that runs it. The id is 0 for a coroutine.
@@ -299,8 +301,7 @@ class NodeState:
             DeadlineExceeded: not within `timeout` seconds.
             NodeStopped: the node stopped before.
         """
-        # The condition of a proposal on a leader is true already. Creating a timer for it took a
-        # third of the time of a proposal.
+        # Optimized: the condition is often true already, and a timer would then be the main cost.
         if self._check(condition):
             return
         try:

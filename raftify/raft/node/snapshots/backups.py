@@ -9,7 +9,7 @@ Example: node 2 has a snapshot at index 100, and a caller begins a backup. Node 
 index 150 from the leader (a read index), and waits until it has applied that entry. It opens the
 snapshot file, and sends the entries 101 to 150 and then the file. If it takes a new snapshot
 meanwhile, the open file stays readable, and the compaction keeps the entries that are not sent yet,
-within its limits of bytes and disk space.
+within its limits of bytes and disk space. If it deletes such an entry, the backup fails.
 
 A stale backup does not ask the leader, so it works without a majority. It contains all of this
 node's entries after the snapshot, including those that may not be committed.
@@ -78,7 +78,7 @@ class _Transfer:
         self.chunks: asyncio.Queue[BackupChunk | RaftifyError] = asyncio.Queue()
         self.hash = sha256()
         self.sent_bytes = 0
-        #: The size of the whole backup. It is 0 until the entries are sent, and it is known.
+        #: The size of the whole backup. It is known only after the entries are sent, and 0 before.
         self.total_bytes = 0
         self._chunk_bytes = chunk_bytes
 
@@ -91,7 +91,7 @@ class _Transfer:
             await self.send(BackupChunk(self.id, part, self.total_bytes))
 
     async def send(self, item: BackupChunk | RaftifyError) -> None:
-        """Wait until a request has taken `item`. Raises TimeoutError."""
+        """Wait until a request has taken `item`. Raise TimeoutError after `_IDLE_SECONDS`."""
         self.chunks.put_nowait(item)
         async with asyncio.timeout(_IDLE_SECONDS):
             await self.chunks.join()
@@ -214,7 +214,7 @@ class BackupSource:
             del self._transfers[transfer.id]
 
     async def _send_log(self, transfer: _Transfer, header: BackupHeader) -> None:
-        """Send the header and the entries. `backup_positions` tells the compaction how far."""
+        """Send the header and the entries. Record the last read index in `backup_positions`."""
         storage = self._storage
         positions = self._snapshots.backup_positions
         last, last_term = header.last_index, storage.term(header.last_index)

@@ -27,8 +27,8 @@ sends. It neither sends nor restores snapshots: the transport and `Applier` do t
 Invariants:
 
 - Only one snapshot is taken at a time. It contains the state and the membership of one index.
-- No snapshot is saved of a state that was known to be wrong or damaged at any time since the
-  snapshot began.
+- A snapshot is not saved if the state is known to be wrong or damaged, or was replaced for that
+  reason since the snapshot began.
 - The log is never compacted beyond the latest snapshot.
 - A failed snapshot does not stop the node, because the log still has all entries. The next
   automatic attempt follows after 10 s. A corrupted log does stop the node.
@@ -241,7 +241,7 @@ class SnapshotManager:
         )
 
     def _is_needed_now(self) -> bool:
-        """Return True if a caller or a follower waits for a new snapshot."""
+        """Return True if a caller or a follower needs a snapshot, or the latest is corrupted."""
         snapshot = self._storage.latest_snapshot()
         applied = self._state.applied
         latest = snapshot.metadata.index

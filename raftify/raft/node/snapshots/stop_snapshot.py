@@ -4,7 +4,7 @@ A start applies all entries after the latest snapshot again. If a new release ha
 these entries get other results than those that callers have received. So a clean stop saves the
 state, and the next start does not apply these entries again (decision 23). A state machine that
 keeps its state on a disk itself (`PersistentStateMachine`, or `applied_index`) gets no such
-snapshot.
+snapshot. Neither does a removed node, or one whose storage keeps no files for the next start.
 
 The stop snapshot is a separate file, and not the latest snapshot of the storage. A regular snapshot
 would delete the previous one, and a rollback would then depend on a state that the new release has
@@ -168,7 +168,7 @@ class StopSnapshot:
     # -- while the node runs ----------------------------------------------------------------
 
     def on_tick(self) -> None:
-        """Delete the stop snapshot if the latest snapshot covers it, or may need its space."""
+        """Delete the stop snapshot if the latest snapshot covers it, or disk space is short."""
         if not (self._index and self._files):
             return
         if self._index <= self._storage.latest_snapshot().metadata.index or self._quota.wants_space:

@@ -175,7 +175,7 @@ class SnapshotTurns:
         return _SHORT * self._election_timeout
 
     async def _wait_for_turn(self, *, is_urgent: bool) -> None:
-        """Wait until this node has the turn. Before a long pause, a leader transfers its role."""
+        """Wait for the turn. Before a long pause, a leader tries to transfer its leadership."""
         state = self._state
         loop = asyncio.get_running_loop()
         others_first_until = loop.time() + (0 if is_urgent else self._election_timeout)
@@ -211,7 +211,7 @@ class SnapshotTurns:
     async def _transfer_leadership(self) -> None:
         """Transfer the leadership to a healthy voter, preferably the last one with a snapshot.
 
-        Degraded voters are left out, because one pause is better than a leader that is always slow.
+        Suspect voters are left out, because one pause is better than a leader that is always slow.
         If the transfer to the preferred voter fails, a second attempt can choose another voter.
         """
         transfer = self._leader_transfer
@@ -242,7 +242,8 @@ class SnapshotTurns:
         except NodeStopped:
             raise
         except RaftifyError:
-            # No leader has answered. Without a leader there are no writes that a pause could delay.
+            # No leader has answered. Probably there is none, or this node is cut off from it. A
+            # pause of this node then delays no writes.
             return True
 
     async def _keep_turn(self, is_finished: asyncio.Event) -> None:
