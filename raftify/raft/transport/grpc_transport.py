@@ -17,8 +17,8 @@ logs warnings: a name server can learn the name of a new machine after its progr
 
 For example, `update_peers` reports a new address for node 3. A new stream takes all further
 messages. If the old stream is connected, it gets `Config.request_timeout` to send its queue in the
-background. If node 3 connects to this node, the stream to node 3 learns of it, and can reconnect
-without its remaining delay.
+background. If this node accepts a stream of messages from node 3, the stream to node 3 shortens its
+pause before the next attempt to connect.
 
 Invariants:
 

@@ -95,6 +95,9 @@ class NodeApi(Protocol):
     `timeout` is in seconds and covers the whole call. Each call may raise NotLeader, NoLeader,
     DeadlineExceeded, NodeStopped and, for a remote node, PeerUnreachable. After PeerUnreachable the
     request had no effect. Cancelling a call ends the waiting, not the request.
+
+    The methods describe a node that does not forward. A remote member can pass a client's request
+    to the leader, instead of failing with NotLeader; see `RemoteNode.bind`.
     """
 
     @property
@@ -179,7 +182,7 @@ class NodeApi(Protocol):
     def query(
         self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
     ) -> Awaitable[bytes]:
-        """Return the response of the state machine's `query`.
+        """Return the response of the state machine's `query`, or of the `Service` that has one.
 
         Only the leader responds, after a quorum has confirmed it. With `stale`, any node responds
         from its local state. With `local`, any node responds after it has applied a read index of
@@ -203,13 +206,13 @@ class NodeApi(Protocol):
     async def discover(
         self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
     ) -> DiscoveryAnswer:
-        """Return what this node knows about its cluster, for a node without a leader.
+        """Return what this node knows about its cluster; see `node/start/discovery.py`.
 
         Args:
             caller_address: address of the calling node. This node may ask it in return.
             cluster_uid: the unique id of the caller's cluster; empty if it has none.
-            store_id: the caller's store id, if the caller is new. If the cluster's first
-                membership contains this store id, the answer includes the members' store ids.
+            store_id: the caller's store id, if the caller is new. If this node still has the first
+                membership, and that contains this store id, the answer has all its store ids.
         """
         ...
 
@@ -476,7 +479,7 @@ class Transport(ABC):
 
     @abstractmethod
     def update_peers(self, peers: Mapping[int, Peer]) -> None:
-        """Set the peers. Removed peers are disconnected after their queued messages were sent."""
+        """Set the peers. A removed peer gets a limited time to receive its queued messages."""
 
     @abstractmethod
     def send(self, messages: Sequence[Message]) -> None:

@@ -7,18 +7,19 @@ alone cannot decide, because it may be old: a node must also accept a leader tha
 yet (thesis section 4.1).
 
 Example: node 1 knows the members 1, 2 and 3. Node 2 proves the store id that the membership has for
-node 2. Another proof means that its disk was replaced, and is rejected with StoreIdMismatch. Node 4
-was added while node 1 was stopped, so node 1 cannot check its store id. Node 4 proves the store id
-of node 1 instead. If the membership has no store id for a member yet, the first proof in the name
-of that member is trusted and saved, and later proofs must be equal.
+node 2. Any other proof is rejected with StoreIdMismatch, because node 1 cannot tell a replaced disk
+from an attacker. Node 4 was added while node 1 was stopped, so node 1 cannot check its store id.
+Node 4 proves the store id of node 1 instead. If the membership has no store id for a member yet,
+the first proof in the name of that member is trusted and saved, and later proofs must be equal.
 
 `PeerServiceImpl` checks the other parts of a handshake, such as the cluster and a removal of the
 sender. This class has these further duties:
 
 - It creates the handshakes of this node.
 - It refuses machines that are blocked and no longer members.
-- `identify` gives a role to the caller of an RPC. A handshake gives the role of a member. The
-  certificate of a member's machine, without a handshake, gives that of an administrator.
+- `identify` gives a role to the caller of an RPC. The valid handshake of a known member gives the
+  role of a member. The certificate of a member's machine, without a handshake, gives that of an
+  administrator.
 - It signs the rejections NodeRemoved and StoreIdMismatch, and checks those of peers, because they
   can stop a node. A node without a membership cannot check them, and believes them.
 
@@ -27,7 +28,8 @@ Invariants:
 - With `TlsConfig.node_name`, each sender also needs a member certificate. If the membership has a
   name for the sender, the certificate must have that name.
 - With `check_quorum`, a node that has a leader accepts no unknown sender except that leader.
-- An unknown sender needs no proof only while the other members cannot know this node's store id.
+- An unknown sender needs no proof in two cases: this node's membership lists this node without a
+  store id, or this node has no membership and `NodeState.expects_proof` is not set.
 - An accepted unknown sender can send Raft messages, but `identify` rejects its handshake.
 - The cached handshakes and checks are dropped when the membership or this node's identity changes.
 """
@@ -162,9 +164,10 @@ class Authenticator:
         """Check the proof of a node that sends Raft messages.
 
         Raises:
-            StoreIdMismatch: the id belongs to a member with another store.
-            PermissionDenied: the caller has no valid proof, or its certificate belongs to another
-                or to a blocked machine.
+            StoreIdMismatch: the id belongs to a member, and the proof is not that of its store.
+            PeerRejected: the caller uses the id of this node.
+            PermissionDenied: an unknown caller is not accepted, or the certificate belongs to
+                another or to a blocked machine.
         """
         self._check_not_blocked(handshake.from_name)
         member = self._member(handshake.from_id)
@@ -241,18 +244,24 @@ class Authenticator:
     def _may_be_newer_member(self, handshake: Handshake) -> bool:
         """Return True if a sender outside the local membership is accepted (thesis section 4.1)."""
         state = self._state
-        # Each member knows the UID of its cluster.
+        # Each member knows the UID of its cluster, so a sender without a UID is no member.
         if state.cluster_uid and not handshake.cluster_uid:
             return False
-        # A removed node knows the store ids, too, and could invent a new id. A node with a leader
-        # needs no unknown sender: that leader sends the membership, or steps down without a quorum.
+        # A removed node knows the store ids, too, and could pass the proof with an invented node
+        # id. So a node with a leader refuses all unknown senders except that leader. This cannot
+        # cut the node off: its leader either sends it the newer membership, or has no quorum and
+        # steps down because of `check_quorum`.
         if (
             self._context.config.raft_config.check_quorum
             and self._has_leader()
             and handshake.from_id != state.leader_id
         ):
             return False
-        # The sender can prove this node's store id only if the members have received it.
+        # A real member can prove this node's store id only after it has received that id. So the
+        # proof is demanded only if the local state shows that the id was passed on. Without a
+        # membership, `ClusterFinder` sets `expects_proof` when it reserves a node id, or takes its
+        # id from a found or planned membership. A node that asks to join with a fixed id or with a
+        # ticket has not set it, and demands no proof.
         if state.membership.peers:
             own = state.membership.peers.get(state.node_id)
             expects_proof = own is None or bool(own.store_id)
@@ -269,7 +278,10 @@ class Authenticator:
         error.proof = rejection_proof(key, error, handshake)
 
     def is_from_member(self, node_id: int, error: NodeRemoved | StoreIdMismatch) -> bool:
-        """Return True if member `node_id` sent `error`, and not another program at its address."""
+        """Return True if member `node_id` sent `error`, and not another program at its address.
+
+        A node without a membership cannot check this, and returns True.
+        """
         if not self._state.membership.peers:
             return True  # this node has no data, and nothing to verify the sender with
         member = self._member(node_id)

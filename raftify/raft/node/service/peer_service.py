@@ -3,10 +3,10 @@
 A peer identifies itself with a handshake, which the transport passes to this class. The class
 checks the cluster, the receiver's id, whether the releases are compatible (feature levels), a
 removal of the sender, and the sender's proof of membership (`Authenticator`). It records the
-address and the versions of an accepted peer. It queues the messages of peers for `RaftLoop`, and
-also the transport's reports about unreachable peers and sent snapshots. It also gives the transport
-access to other parts of the node: `NodeService` and `LeaderClient` for requests, the files of
-snapshots, and the health checks.
+address of an accepted peer and, if the peer is in the local membership, its versions. It queues the
+messages of peers for `RaftLoop`, and also the transport's reports about unreachable peers and sent
+snapshots. It also gives the transport access to other parts of the node: `NodeService` and
+`LeaderClient` for requests, the files of snapshots, and the health checks.
 
 It also handles the opposite case: a peer rejects this node. NodeRemoved and StoreIdMismatch (the
 cluster knows this id with another disk) mean that this node must stop, but a single peer can be
@@ -92,7 +92,7 @@ class PeerServiceImpl:
         self._monitor = monitor
         self._discovery = discovery
         self._on_rejected = on_rejected
-        #: Members that rejected this node permanently.
+        #: The peers that have sent NodeRemoved or StoreIdMismatch since this node started.
         self._rejected_by: set[int] = set()
         #: The last rejection by each peer, and the time of the event loop at which it was logged.
         #: The transport tries again, so a rejection repeats about once a second.
@@ -220,9 +220,9 @@ class PeerServiceImpl:
         if acked or not others or 2 * len(self._rejected_by & others) > len(others):
             self._on_rejected(error)
         else:
-            # While this node has a leader, it does not contact other members. Members that did
-            # not know of the removal at the last probe may know of it now, so each rejection
-            # triggers another probe.
+            # Too few members have rejected this node so far. The remaining members may have learned
+            # of the removal since this node last contacted them, so each rejection makes it contact
+            # them again.
             self._monitor.contact_members_soon()
 
     def _log_rejection(self, node_id: int, error: RaftifyError) -> None:

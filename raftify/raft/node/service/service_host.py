@@ -30,8 +30,9 @@ Invariants:
   message raises the unread bytes of all idle streams above 16 MiB.
 - A stream never skips a message. Each id is valid for one read, and the read of a closed stream
   fails. A read also fails if it has no message and this node has no leader.
-- An exception that a handler raises fails only its call. Unless it is a RaftifyError, only the log
-  has its text. An exception that a handler sets on a future is passed on unchanged.
+- An exception that a handler raises fails only its call. Unless it is a RaftifyError, the caller
+  does not get its text, and it is logged, at most once in 10 s for each handler and class. An
+  exception that a handler sets on a future is passed on unchanged.
 """
 
 from __future__ import annotations
@@ -110,7 +111,8 @@ class ServiceHost:
         self._is_starting = True
         self._first_tick: float | None = None
         #: The future, the deadline and the size in bytes of each request, the oldest first. A
-        #: finished request is removed by a later request or tick, which saves a callback.
+        #: finished request is removed by a later request or tick, which saves a callback. Until
+        #: then, it counts for the limits.
         self._requests: deque[tuple[asyncio.Future[bytes], float, int]] = deque()
         self._request_bytes = 0
         #: The streams that wait for their client's next read, by id, the oldest first.
@@ -264,7 +266,8 @@ class ServiceHost:
 
     async def _start_queries(self, start: StartQuery, queries: list[Query]) -> None:
         """Pass all queries to the `Service`, which resolves their futures later."""
-        # The `Service` reads the state without the runner, so the runner cannot hold its queries.
+        # No query may read a state that is wrong or not yet checked. The runner delays the queries
+        # of the state machine for that reason, but the `Service` does not use the runner.
         await self._condition.wait_for_verdict()
         for future, data in queries:
             if future.done():

@@ -8,9 +8,10 @@ answer (decision 20). A node is *new* if it has no log and no vote. The first ca
 1. The node has a leader. It only warns of doubtful settings.
 2. An answer has a membership with the store id of this data directory. A new node takes its id from
    there. The node contacts the leader, in case one of them has an old address of the other.
-3. An answer has a membership without this node. The node asks the leader to add it as a learner,
-   unless it was removed. A new node without a fixed id first reserves one. The node stops if it is
-   refused for too long: another machine uses its name, or its fixed id belongs to another disk.
+3. An answer has a membership without this node. If an answer names a leader, the node asks that
+   leader to add it as a learner, unless it has the log of a removed node. A new node without a
+   fixed id first reserves one. The node stops if it is refused for too long: another machine uses
+   its name, or its fixed id belongs to another disk.
 4. The node is new, and so are all nodes in its list of addresses. They create a cluster.
 5. Otherwise the node waits, and logs the reason. A new node also waits, instead of joining, if it
    finds two unrelated clusters. This class sets no time limit for waiting.
@@ -18,7 +19,7 @@ answer (decision 20). A node is *new* if it has no log and no vote. The first ca
 Example for case 4: the new nodes a, b and c ask each other. Each computes the same first membership
 (the *plan*), and puts its UID into its answers. Node a has id 1 in the plan. When it has run for
 3 s and all answers have that UID, it writes the first log and campaigns. The nodes b and c write
-the same log when its vote request arrives. If a does not do this, b does it a second later.
+the same log when its vote request arrives. If a does not do this, b does it after running for 4 s.
 
 Before each decision, also in case 1, `Rivals` looks for a second cluster with the same name.
 
@@ -26,8 +27,8 @@ Invariants:
 
 - A node creates a cluster only if it is in its own list, and if all listed nodes have answered in
   the last 3 s that they are new and have the same plan.
-- It creates none while a member of an existing cluster calls it. Only with `Config.initial_peers`
-  it ignores callers, and does not wait until it has run for 3 s.
+- It creates none for about 10 s after a call that names a cluster, unless the caller answers that
+  it is new. With `Config.initial_peers`, it ignores callers, and need not have run for 3 s.
 - It creates none if it is a learner, if its settings forbid that, or if its directory still has the
   log of an earlier member.
 - A node with a log or a vote never creates a cluster. A node with a log joins no other cluster.
@@ -61,9 +62,10 @@ from raftify.raft.peers import DiscoveryAnswer, InitialRole, Membership, Peer
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, bootstrap_state
 from raftify.raft.wire.report import RunningState
 
-#: Seconds for which a new node listens for calls before it creates a cluster. It also uses no older
-#: answers. Otherwise it could count the earlier answer of a node that has created a cluster since,
-#: has lost its disk, and has started as a new node again.
+#: Seconds for which a new node listens for calls before it creates a cluster. Answers that are
+#: older than this do not count for the creation. Otherwise the node could count the earlier answer
+#: of a node that has created a cluster since, has lost its disk, and has started as a new node
+#: again.
 _LISTEN: Final = 3.0
 #: Seconds for which the only voter of a cluster listens for calls before it leads. If the machine
 #: belongs to another cluster, its members call this address once a second.
@@ -326,9 +328,9 @@ class ClusterFinder:
     def _create(self, plan: Membership, running_seconds: float) -> None:
         """Create the cluster `plan`, or take an id in it and wait for the node that creates it.
 
-        Node 1 of the plan creates it after `_LISTEN` seconds. Node 1 may not be allowed to, so node
-        2 does it a second later, and so on. The nodes of a static cluster all start their logs at
-        once.
+        Node 1 of the plan creates it after `_LISTEN` seconds. The settings of node 1 can forbid
+        that (`create=False`), so node 2 does it after one more second, and so on. Each node counts
+        from its own start. The nodes of a static cluster all start their logs at once.
         """
         own = self._find_own(plan)
         assert own is not None
@@ -600,7 +602,7 @@ class ClusterFinder:
             await remote.close()
 
     def _fail_if_repeated(self, error: RaftifyError, *, after: float) -> None:
-        """Stop the node if the cluster still rejects it `after` seconds after the first time.
+        """Stop the node if it has been rejected for `after` seconds and two election timeouts.
 
         A leader needs an election timeout to find out that a member is lost, or to step down.
         """

@@ -9,11 +9,12 @@ has its leader and its membership. This module keeps the latest answer of each a
 - A node without a leader asks the addresses in its settings, and the members that it knows.
 - The leader asks the same addresses, except those of active members. A follower that has a leader
   asks none of them.
-- Each node asks its *callers*: nodes of another cluster that have contacted it in the last 10 s. A
-  node with data also asks the other members of such a cluster.
+- Each node asks its *callers*: nodes that have contacted it in the last 10 s with the UID of
+  another cluster, or with any UID while this node is new. A node with data also asks the other
+  members of such a cluster.
 
-So a healthy cluster whose settings list only members has no questions. With `initial_size`, DNS
-names in the settings are replaced by their addresses.
+So a healthy cluster whose settings list only the addresses in its membership has no questions. With
+`initial_size`, DNS names in the settings are replaced by their addresses.
 
 Example: node a has lost its disk, and lists only its own address. The leader b misses a, and asks
 its address. So a records b as a caller, asks b in return, and learns of its cluster.
@@ -237,7 +238,7 @@ class Discovery:
             self._callers[address] = asyncio.get_running_loop().time()
 
     def callers(self) -> Collection[str]:
-        """Return the addresses of nodes of other clusters that called this node recently."""
+        """Return the addresses that `record_caller` has accepted in the last `_EXPIRY` seconds."""
         return self._callers
 
     # -- questions --------------------------------------------------------------------------

@@ -1,8 +1,8 @@
 """The request of a node to join a cluster, for `Raft.open` and for `Raft.join_cluster`.
 
 `ask_to_join` gives the addresses of the members to the transport, so that this node can respond to
-them. It then sends one membership change, and raises its errors. The caller reserves the node's id
-before, finds the leader, and repeats the request. The leader's side is in `node/membership/`.
+them. It then sends one membership change, and raises its errors. The node must have its id already.
+The caller finds the leader, and repeats the request. The leader's side is in `node/membership/`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ async def ask_to_join(
 ) -> None:
     """Ask the leader to add this node and `others`. Repeating the request has no effect.
 
-    The leader adds them as learners, and promotes them when they have caught up.
+    The leader adds them as learners, and promotes them when they have caught up. A node with
+    `Config.learner` remains a learner.
 
     Args:
         change_config: the method `change_config` of the leader, or of a client that finds it.

@@ -2,9 +2,10 @@
 
 The source is the first usable one of these: the state machine's own files, the snapshot of the last
 clean stop, and the latest snapshot. Other parts do the loading; this module chooses. If the state
-machine has a digest (a hash of its state), `StateComparison.check_replay` can then apply the log up
-to the last digest on which the members agreed, and compare. An error fails the start. The remaining
-entries are applied when the node runs.
+machine has a digest (a hash of its state) and is no `PersistentStateMachine`,
+`StateComparison.check_replay` then applies the log up to the last digest on which the members
+agreed, if the log has one, and compares. An error fails the start. The remaining entries are
+applied when the node runs.
 """
 
 from __future__ import annotations

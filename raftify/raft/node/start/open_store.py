@@ -318,7 +318,8 @@ def _initial_membership(
 def can_campaign_at_start(state: NodeState, storage: StableStorage, config: Config) -> bool:
     """Return True if this node may campaign immediately, without an election timeout.
 
-    It is the only voter, or a new static member with `InitialRole.LEADER`.
+    That is the case for the only voter. It is also the case if `Config.initial_peers` gives this
+    node `InitialRole.LEADER`, and its log has no entry after its snapshot, as at the first start.
     """
     node_id = state.node_id
     if state.membership.conf_state.voters == (node_id,):

@@ -117,10 +117,11 @@ def restore_backup(
 def _record_lost_clusters(storage: RecordStorage, header: BackupHeader, count: int) -> None:
     """Append one clock entry for the backup's cluster, and one for each of `count` restores.
 
-    `AbstractStateMachine.entry_recoveries` grows when the cluster UID in a stamp differs from the
-    one before. The backup may contain no stamp with the UID of its own cluster, so this function
-    adds one. The UIDs of the earlier restores are unknown. Any different values have the same
-    effect.
+    A leader writes a *stamp*, with its time and a hash of the cluster's UID, into some entries. A
+    clock entry has only a stamp. `AbstractStateMachine.entry_recoveries` grows when the UID in a
+    stamp differs from that in the previous stamp. The backup may contain no stamp with the UID of
+    its own cluster, so this function adds one. The UIDs of the earlier restores are unknown. Any
+    different values have the same effect.
     """
     old = header.snapshot.membership
     uids, term = [old.cluster_uid, *map(str, range(count))], storage.term(header.last_index)

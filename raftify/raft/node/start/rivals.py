@@ -45,7 +45,10 @@ _UNKNOWN: Final = "unknown"
 
 
 class Rivals:
-    """Sets `NodeState.rival_uid`. Calls `on_failed(error)` if this cluster was recovered."""
+    """Sets `NodeState.rival_uid`.
+
+    It calls `on_failed(error)` if `raftify-cli recover` has replaced this node's cluster.
+    """
 
     def __init__(
         self,
@@ -92,7 +95,8 @@ class Rivals:
         for answer in answers.values():
             uid = answer.membership.cluster_uid
             if uid not in predecessors and store_of(answer.node) in stores:
-                # A member of this cluster can still be new, and need this leader for its log.
+                # A member that is still new answers without a UID. It counts for this cluster,
+                # because it needs a leader of this cluster for its log.
                 uid = own_uid
             nodes.setdefault(uid, set()).add(answer.process_id)
             if uid in predecessors or (uid != own_uid and self._discovery.has_this_machine(answer)):

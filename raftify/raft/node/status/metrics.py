@@ -1,9 +1,10 @@
 """MetricsCollector: reads the metrics of a node without waiting for the core.
 
-`read` returns a `Metrics` record of this moment: the role, the term, the indexes, the membership
-and the problems. Only a leader adds the progress of each peer, and the time since its last contact
-with a quorum; `Readiness` uses that time, too. After the stop, the indexes of the log keep the
-values of the last `read` before it, because the storage is closed.
+`read` returns a `Metrics` record of this moment: the role, the term, the indexes and the
+membership. It also has the problems that `HealthMonitor` found at its last check. Only a leader
+adds the progress of each peer, and the time since its last contact with a quorum; `Readiness` uses
+that time, too. After the stop, the indexes of the log keep the values of the last `read` before it,
+because the storage is closed.
 
 This module keeps no history and exports nothing. `monitoring/prometheus.py` is the exporter.
 """

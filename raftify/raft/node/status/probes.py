@@ -14,9 +14,11 @@ A probe has no separate response. The next probe in the other direction *answers
 both numbers in it (`echo` and `held`). Node 1 receives that probe at 10.602, so the round trip took
 2 ms. The same probe gives the difference of the wall clocks.
 
-A lost probe or a late answer is an *outage*. It is recorded as round trips of a whole round. A link
-reports the fourth longest of its last ten round trips as its *slow round trip*. So repeated outages
-make a link look slow, but a single one does not.
+A lost probe or a late answer is an *outage*. When the next answer arrives, the outage is recorded
+as two round trips of at least a whole round. A link reports the fourth longest of its last ten
+round trips as its *slow round trip*. So repeated outages make a link look slow, but a single short
+one does not. While a member's probes arrive but answer no recent probe, each round adds a round
+trip of a whole round.
 
 Invariants:
 
@@ -25,8 +27,8 @@ Invariants:
   not the cause.
 - While the node applies more than 4 MiB in a second, probes can wait behind entries. A link that
   has been measured then gets no new samples for its slow round trip.
-- A member whose last probe is older than 2.5 rounds is not part of the comparison. `HealthMonitor`
-  reports silent members.
+- A member whose last probe is older than 2.5 rounds is not part of the comparison. The leader's
+  `HealthMonitor` reports silent members.
 """
 
 from __future__ import annotations
@@ -54,7 +56,7 @@ _LINK_ROUNDS: Final = 10
 #: so the usual time between two answers is up to two rounds.
 _LATE_ROUNDS: Final = 2.5
 #: A link is slow if this many of its kept round trips are slow. An outage adds half as many slow
-#: round trips, so a single outage does not make a link slow.
+#: round trips, so a single short outage does not make a link slow.
 _SLOW_SAMPLES: Final = 4
 #: A member is busy above this share of a core, or above this many committed entries per second.
 #: The share alone is not sufficient, because other programs on the machine can lower it.
@@ -62,8 +64,9 @@ _BUSY_SHARE: Final = 0.25
 _BUSY_RATE: Final = 1_000
 #: Bytes of entries per second above which a probe can wait behind them on its link.
 _BULK_RATE: Final = 4 << 20
-#: These calls take long on healthy members, too, so they do not count as blocking. `SnapshotTurns`
-#: keeps them away from the leader. On a leader, they count after `STUCK_SECONDS`.
+#: These calls take long on healthy members, too, so they do not count as blocking. Before a long
+#: snapshot, a leader usually transfers its leadership (`SnapshotTurns`). On a leader, the calls
+#: count after `STUCK_SECONDS`.
 _LONG_CALLS: Final = ("snapshot", "restore")
 
 

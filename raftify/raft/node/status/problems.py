@@ -4,11 +4,13 @@ A node can stop making progress without any error: its disk hangs, or no leader 
 operator must see that, but a warning in each second would hide all other log lines.
 
 Once a second, the monitor replaces `NodeState.problems`, which the metrics and the status read. It
-looks for a blocked event loop, a stuck or unusable state machine, a hanging disk, an exceeded
-quota, a missing leader and, on the leader, silent members. The last two count after five election
-timeouts. The monitor adds the problems that the state machine reports, and the *degradations* of
-this node: `ClusterHealth` has found it much slower than other members, or its clock wrong. For a
-stuck call of the state machine, it also logs the stack once.
+looks for a blocked event loop, a state machine that is unusable or *stuck* (a call runs for over
+10 s), a hanging disk, an exceeded quota, a missing leader and, on the leader, silent members. The
+last two count after five election timeouts, and only on a member. The leader is missing while this
+node knows no leader's id, whatever the other members know. The monitor adds the problems that the
+state machine reports, and the *degradations* of this node: `ClusterHealth` has found it much slower
+than other members, or its clock wrong. For a stuck call of the state machine, it also logs the
+stack once.
 
 Example: a write to the log hangs. After 10 s, the node has a problem of the kind `DISK`, and logs a
 warning. It repeats the warning after one more minute, then after 10 and after 100 minutes. When the
@@ -158,7 +160,8 @@ class HealthMonitor:
         state, now = self._state, asyncio.get_running_loop().time()
         delay = now - (self._last_tick or now) - self._tick_interval
         if delay > self._max_delay:
-            # A busy machine has many delays. Only a much longer one is logged immediately.
+            # A busy machine has many delays. So a delay is logged as a new problem only if it is
+            # over twice as long as the last such delay, or follows an hour without delays.
             if delay > 2 * self._logged_delay or now - self._delay_end > _FORGET_SECONDS:
                 self._logged_delay = delay
                 self._reports.pop(_BLOCKED_LOOP, None)
@@ -187,7 +190,7 @@ class HealthMonitor:
         self._update([*self._state.problems.items(), *new], now)
 
     def _update(self, found: Iterable[tuple[Problem, float | None]], now: float) -> None:
-        """Store the problems with their starts. A later one replaces one with the same key.
+        """Store the problems with their starts. Of two problems with one key, the later is kept.
 
         A problem without a start began at the first check that found it.
         """

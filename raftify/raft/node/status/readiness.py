@@ -12,17 +12,17 @@ Example: the leader has committed entry 9,000, and node 3 waits for a snapshot, 
 at entry 7. Heartbeats limit its commit index to its own log, so node 3 has applied all entries that
 it knows to be committed. It would consider itself up to date.
 
-So from the first check on, a task obtains the leader's commit index (a read index) about once in
-each election timeout, and waits until the node has applied it. That is a *confirmation*. The node
-has caught up if its last confirmation began at most five election timeouts ago, and it is a member
-that has finished joining. The limit is a time and no number of entries, because a follower under
-load is always some entries behind. `check` waits up to 0.5 s for a missing confirmation; `read`
-does not wait.
+So from the first `check` or `read` of the running node on, a task obtains the leader's commit index
+(a read index) about once in each election timeout, and waits until the node has applied it. That is
+a *confirmation*. The node has caught up if its last confirmation began at most five election
+timeouts ago, and it is a member that has finished joining. The limit is a time and no number of
+entries, because a follower under load is always some entries behind. If `leader` passes, `check`
+waits up to 0.5 s for a missing confirmation; `read` does not wait.
 
 Invariants:
 
 - `alive` does not depend on other nodes, because a restart of this node cannot restore a majority.
-- A node that is never checked requests no read index.
+- This class requests no read index before the first `check` or `read`.
 - If the leader refuses the read with Overloaded, the commit index in its report is used, which no
   quorum has confirmed. Otherwise an overload would make all nodes unready.
 """
@@ -103,7 +103,8 @@ class Readiness:
         state, now = self._state, asyncio.get_running_loop().time()
         if not state.leader_id:
             return f"the node waits for {state.waiting_for or 'an election'}"
-        # A learner keeps the id of a lost leader, and so does a leader without `check_quorum`.
+        # A known leader is not sufficient. A learner keeps the id of a lost leader, and without
+        # `check_quorum` a leader remains leader after it has lost its quorum.
         if state.is_leader:
             other, silence = "a majority", self._metrics.last_quorum_contact(now)
         else:

@@ -3,12 +3,13 @@
 The module has three parts:
 
 - `node_report` copies values from the parts of the node, and `last_entries` reads the last five
-  entries of the log. Any client may read a report, so it contains none of the secret store ids. For
-  that reason, only entries for the state machine have their data, if it is at most 4 KiB.
+  entries of the log, which the DebugNode RPC omits. A report contains none of the secret store ids.
+  For that reason, only entries for the state machine have their data, if it is at most 4 KiB.
 - `with_decoded` converts these log entries to text, with a decoder of the user's program. An
   exception of the decoder becomes a part of the result.
-- `NodeTimeline` remembers the last 20 elections and changes of the voters or learners, and the time
-  of the latest snapshot. It looks for them at each tick, and keeps them only in memory.
+- `NodeTimeline` remembers the last 20 events: elections whose winner this node has seen, and
+  changes of the voters or learners. It looks for them at each tick, and keeps them only in memory.
+  It also knows the time of the latest snapshot.
 """
 
 from __future__ import annotations

@@ -22,8 +22,8 @@ TLS does not load cryptography.
 Invariants:
 
 - `Authority` can revoke each certificate that it has issued. A certificate from a secret cannot be
-  revoked; a change of the secret makes it invalid. The files of `issue_from_secret` also expire,
-  but the certificate of `issue_to_holder` does not.
+  revoked; it is valid for each process that still has this secret in its list. The files of
+  `issue_from_secret` also expire, but the certificate of `issue_to_holder` does not.
 - The certificates of a name that `Authority` has issued and not revoked have the same role.
 - Each file is replaced atomically, and only its owner can read it.
 """
@@ -336,8 +336,8 @@ class Authority:
                 those of the newest certificate.
 
         Raises:
-            ConfigError: an argument is invalid, or `name` has a valid certificate of another role,
-                or one from a secret.
+            ConfigError: an argument is invalid, or `name` has a certificate from a secret, or one
+                of another role that is not revoked.
         """
         _check_request(name, role, days, hosts)
         if is_from_secret(self._directory / name):

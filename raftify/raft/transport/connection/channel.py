@@ -8,13 +8,13 @@ server. The module also computes the largest payload of a message.
 A failed gRPC call does not show whether its request was sent. So `Dialer` connects first, and
 returns a stub only for a ready channel. For example, a client proposes while node 2 is down.
 `Dialer.stub` fails with PeerUnreachable, whose text names the cause. Nothing was sent, so the
-client can safely try node 3. With TLS, `Dialer` also uses replaced certificate files, and checks
-the revocation list.
+client can safely try node 3. With TLS, `Dialer` uses replaced certificate files when it next
+connects, and checks the revocation list if `TlsConfig.crl` is set.
 
 gRPC's threads do not survive a fork. The module therefore tracks the channels and servers that it
-creates. If none is in use any more, a fork waits for up to about two seconds until these threads
-have ended, so that the child can use gRPC. If one still exists at the fork, the child gets a
-ConfigError at its first channel or server, instead of calls that hang. The module also sets
+creates. If none is in use any more, a fork on Linux waits for up to about two seconds until these
+threads have ended, so that the child can use gRPC. If one still exists at the fork, the child gets
+a ConfigError at its first channel or server, instead of calls that hang. The module also sets
 GRPC_ENABLE_FORK_SUPPORT=0 in the environment, unless the variable is set, because gRPC's fork
 handlers can crash child processes.
 
@@ -95,6 +95,7 @@ _METADATA_BYTES: Final = 16 * 1024
 _OWN_FILES: Final = 200
 #: The limit for the connections of the peer port. Each member needs at most five.
 PEER_PORT_CONNECTIONS: Final = 100
+#: The lowest default limit for incoming connections, for a process with few file descriptors.
 _MIN_CONNECTIONS: Final = 64
 #: gRPC aborts the process if the limit of connections is INT_MAX.
 _NO_LIMIT: Final = (1 << 31) - 2
@@ -500,7 +501,7 @@ class Dialer:
             raise PeerUnreachable(f"the connection to {self._address} was closed by this program")
 
     async def renew_certificates(self) -> None:
-        """Close the channel if the certificate files were replaced after it was opened."""
+        """Close a channel with outdated certificate files, unless another task is connecting."""
         is_connecting = self._attempt not in (None, asyncio.current_task())
         if not is_connecting and self._certificates != version_of(self._config.tls):
             await self._close_channel()

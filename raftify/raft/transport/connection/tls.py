@@ -1,11 +1,11 @@
 """TLS credentials for gRPC and HTTP. Certificate files are reloaded after they were replaced.
 
-Certificates expire, and a node must not need a restart for a new one. So each new connection asks
-`files_of(tls).current()` for the certificates. That method compares the time, the size and the
-inode of the files with those of the last read, and reads the files again after a change. Existing
-connections keep their certificates. `channel_credentials`, `server_credentials` and
-`server_context` (for HTTP) build the credentials. Roles and the revocation list are the subject of
-`trust.py`.
+Certificates expire, and a node must not need a restart for a new one. So each new channel, and each
+TLS handshake of a server, asks `files_of(tls).current()` for the certificates. That method compares
+the time, the size and the inode of the files with those of the last read, and reads the files again
+after a change. Existing connections keep their certificates. `channel_credentials`,
+`server_credentials` and `server_context` (for HTTP) build the credentials. Roles and the revocation
+list are the subject of `trust.py`.
 
 An operator replaces the files one after the other. For example, key.pem is new while cert.pem is
 still old, so the two do not match. `current` logs a warning and returns the previous contents. When
@@ -14,8 +14,8 @@ them from its next handshake on. When a `Dialer` next connects, it sees from the
 needs a new channel.
 
 With a secret there are no files: `SecretCertificates` derives the certificates in memory, and they
-never expire. For files, `CertificateExpiryMonitor` logs a warning each day from 14 days before a
-certificate expires.
+never expire. For the files of a node, `CertificateExpiryMonitor` logs a warning each day from 14
+days before a certificate expires.
 
 Invariants:
 
@@ -89,7 +89,7 @@ class CertificateFiles:
         """Return the contents to use now.
 
         Raises:
-            ConfigError: the files could not be read yet.
+            ConfigError: the files cannot be read, and no earlier read has succeeded.
         """
         with self._lock:
             pem = self._pem

@@ -8,7 +8,8 @@ For example, a call of Query passes these steps:
 1. The node checks the caller's role, and counts the call in the budget, which limits the calls and
    the bytes of each caller (`budget/accounts.py`).
 2. A query that may be forwarded waits while its caller has too many such queries. Then the call
-   reserves bytes, as each RPC with `Rpc.has_payload` does. Other RPCs skip this step.
+   reserves bytes, as each RPC with `Rpc.has_payload` does. Other RPCs, and the calls of members,
+   skip this step.
 3. The request must arrive within 30 s. `decode_request` checks its size and the number of its
    fields, and only then decodes it. A request without payload may have 256 KiB.
 4. The handler runs, and the response counts for the budget until gRPC has sent it.
@@ -215,7 +216,7 @@ def drop_references(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
     """
 
     async def call(requests: object, context: object) -> object:
-        _IS_OWN_CALL.set(True)
+        _IS_OWN_CALL.set(True)  # for `_is_worth_logging`
         try:
             return await serve(requests, context)
         except grpc.aio.AbortError as aborted:

@@ -15,15 +15,16 @@ are sent without it, and 9 gets a separate callback.
 
 A stream must not use unlimited memory or time. It stops reading while it has 4,096 proposals or
 `Config.max_send_queue_bytes` without a sent result, and gRPC's flow control then slows the caller
-down. A large batch is passed on in parts of 256 items. A result that is too large for a message
-becomes OutcomeUnknown.
+down. A large batch is passed on in parts of 256 items, which are treated as separate batches. A
+part also waits while its client has 4,096 unfinished proposals on all streams. A result that is too
+large for a message becomes OutcomeUnknown.
 
 A client also has a share of the node's budget of bytes (`budget/accounts.py`) and of its time
 (`budget/slices.py`). Reading pauses while the client holds a quarter of the budget. If the client
 has used up its share, the items of a part fail with Overloaded, unless the part has at most 16
-items and 16 KiB. A large result then becomes OutcomeUnknown. Above three quarters of the budget,
-the whole stream ends with Overloaded. For a forwarding member, only the rule for large results
-applies.
+items and 16 KiB. A large result (over 1 KiB more than its item) then becomes OutcomeUnknown.
+Above three quarters of the budget, the whole stream ends with Overloaded. For a forwarding member,
+only the rule for large results applies.
 
 Invariants:
 
@@ -195,7 +196,7 @@ class ProposeSession:
         return True
 
     async def _start(self, items: Sequence[pb.ProposeItem], size: int) -> None:
-        """Pass on a batch in parts of `_STEP` items. While it waits, it holds `size` bytes."""
+        """Pass on a batch in parts of `_STEP` items. A waiting batch counts with `size` bytes."""
         call, account = self._call, self._call.account
         if len(items) <= _STEP and account.proposals < MAX_PENDING:
             size = 0  # the batch does not wait
@@ -237,7 +238,7 @@ class ProposeSession:
         self._results_ready.set()
 
     def _submit(self, items: Sequence[pb.ProposeItem]) -> None:
-        """Pass `items` to the node or to the leader, and wait for the future of the last item."""
+        """Pass `items` to the node or to the leader, and give the last future a callback."""
         propose, default, owner = self._propose, self._default_timeout, self._owner
         if not (self._is_member or self._call.has_room or _is_small(items)):
             self._refuse(items, self._call.refusal())

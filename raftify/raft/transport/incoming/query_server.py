@@ -20,10 +20,10 @@ Invariants:
 
 - The stream never proposes, so a read-only client may open it.
 - The time for which a read waits for its reservation counts for the timeout of the read.
-- If a read gets no reservation in time, or its client already runs too many reads, the rest of the
-  batch fails with Overloaded. A read also fails with Overloaded if its result exceeds 16 KiB and
-  has no room in the budget. The stream continues, unless a client holds three quarters of the
-  budget.
+- If a read gets no reservation within `Config.proposal_timeout`, or the running reads of its client
+  have reached half of `Config.max_pending_requests`, the rest of the batch fails with Overloaded. A
+  read also fails with Overloaded if its result exceeds 16 KiB and has no room in the budget. The
+  stream continues, unless a client holds three quarters of the budget.
 - A result that is not bytes, or too large for a message, fails with QueryFailed. An unexpected
   exception is logged, and the caller does not get its text.
 - The end of the stream cancels its reads, and releases all their bytes.
@@ -81,7 +81,7 @@ class QuerySession(ProposeSession):
             self._count(-self._pending, -self._pending_bytes)
 
     async def _start(self, items: Sequence[pb.ProposeItem], size: int) -> None:
-        """Start a batch in groups that have room. While it waits, it holds `size` bytes."""
+        """Start a batch in groups that have room. A waiting batch counts with `size` bytes."""
         call, loop, begin = self._call, asyncio.get_running_loop(), 0
         arrival = loop.time()
         if call.is_far_above_share and not self._is_member:

@@ -15,11 +15,13 @@ open. This module connects the checks with the three kinds of calls:
 The servicer also owns two `GrpcRouter`s: for the health checks, and for a program's gRPC methods.
 It decides whether a follower forwards a call to the leader. That is the default for clients, but a
 call of a node, or one with a member certificate, is not forwarded. `close` ends the streams of
-peers at once, and gives the unary RPCs and the streams of clients time to send their results.
+peers at once, and gives the unary RPCs time to finish. The streams of clients send only the results
+that they already have.
 
 For example, node 2 opens Messages to node 1, and is removed from the cluster an hour later. Node 1
-repeats the check of the handshake for each batch, so the next batch ends the stream with
-NodeRemoved. With TLS, `CallRechecker` also ends idle streams whose certificate is revoked.
+repeats the check of the handshake for each batch, so the first batch after the removal is on its
+disk ends the stream with NodeRemoved. With TLS, `CallRechecker` also ends idle streams whose
+certificate is revoked.
 
 Invariants:
 
@@ -95,7 +97,7 @@ _INTERNAL_ERROR: Final = "internal error; see the log of this node"
 class RaftServicer(RaftServiceServicer):
     """Serves a node's `PeerService`. It must be used with `DecodeErrorInterceptor`.
 
-    `on_contact(node_id)` is called when a peer has connected to this node.
+    `on_contact(node_id)` is called when this node has accepted a peer's stream of messages.
     With `is_peer_port`, it serves no clients.
     """
 

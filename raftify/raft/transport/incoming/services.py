@@ -13,15 +13,17 @@ So `call` first reserves bytes. Then it reads the request, and runs the `GrpcMet
 calls `check_writer`, writes, and returns the encoded response.
 
 `serve` is a context manager. When its `async with` statement ends, the router refuses new calls,
-gives the running short calls time to finish, and then cancels all calls. Refused and cancelled
-calls get the status UNAVAILABLE, and so do calls before `serve`. While `serve` runs, an unknown
-method gets UNIMPLEMENTED.
+gives the running short calls `Config.request_timeout` to finish, and then cancels all calls. If the
+node stops earlier, all calls are cancelled at once. Refused and cancelled calls get the status
+UNAVAILABLE, and so do calls before `serve`. While `serve` runs, an unknown method gets
+UNIMPLEMENTED.
 
 Invariants:
 
 - No method runs for a caller without the right to read, which the RPC Query requires. With TLS, a
   running call ends about a second after its caller has lost that right (`recheck.py`).
-- The router does not know which methods write. Each method must call `check_writer` itself.
+- The router does not know which methods write. Each method must call `check_writer` itself, and
+  only that makes its call a write.
 - If the response of a write has no room in the budget, or if the caller loses its rights during a
   unary write, the caller gets OutcomeUnknown, because the write may have taken effect.
 - An unexpected exception of a method is logged, and the caller gets only the status INTERNAL.

@@ -108,7 +108,7 @@ class SnapshotReceiver:
         return pb.SnapshotReceipt(size_bytes=descriptor.size_bytes)
 
     async def close(self, *, grace: float) -> None:
-        """Wait for the thread for at most `grace` seconds. All transfers must have ended.
+        """Wait up to `grace` seconds (at least 0.5) for the thread. No transfer may be running.
 
         If the disk hangs, the unfinished file remains. The thread deletes it when the disk
         responds, or the next start does. A second call has no effect.

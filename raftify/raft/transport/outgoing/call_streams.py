@@ -1,11 +1,11 @@
 """The caller's side of the proposal stream and of the query stream to one node.
 
 A unary gRPC call for each proposal or read would cost far more than the work itself. So a caller
-keeps one stream of each kind open, and one task writes the waiting items in batches of about 1 MiB.
-Each item gets an id, because the results arrive in any order. `ProposalStream` carries proposals,
-and the requests for a `Service`. Its subclass `QueryStream` carries reads. This module calls all of
-these items proposals. The stream opens for the first proposal, and again for the first after a
-failure.
+keeps one stream of each kind open, and one task writes the waiting items in batches of up to about
+1 MiB. Each item gets an id, because the results arrive in any order. `ProposalStream` carries
+proposals, and the requests for a `Service`. Its subclass `QueryStream` carries reads. This module
+calls all of these items proposals. The stream opens for the first proposal, and again for the first
+after a failure.
 
 Example: proposals A and B were written with the ids 7 and 8, and C still waits in the queue. The
 result of 8 arrives and resolves the future of B. Then the connection breaks. A fails with

@@ -78,8 +78,8 @@ from raftify.raft.transport.protocol.handshake import (
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import message_size, pack_batch, split
 
-#: A `SendQueue` has one place for a message for each so many bytes of its limit. The default of
-#: `Config.max_send_queue_bytes` gives 4,096 places.
+#: A `SendQueue` holds at most `max_bytes // _BYTES_PER_MESSAGE` messages, however small they are.
+#: That is 4,096 messages with the default of `Config.max_send_queue_bytes`.
 _BYTES_PER_MESSAGE: Final = 16 << 10
 
 
@@ -141,9 +141,10 @@ class SendQueue:
         self.filled.clear()
 
 
-#: The largest batch of messages, in bytes. The client port of a peer has a small HTTP/2 window, so
-#: each large batch takes a round trip, and this size limits the rate to a distant member. Encoding
-#: a larger batch would block the event loop for longer.
+#: The largest batch of messages, in bytes. The size is a compromise. On the client port of a peer,
+#: the small HTTP/2 window lets only about one large batch pass in each round trip, so a smaller
+#: size would lower the rate to a distant member. With a larger size, the encoding of a batch would
+#: block the event loop for longer.
 _BATCH_BYTES: Final = 2 << 20
 #: The pause after a stream that this node has ended on purpose.
 _NO_DELAY: Final = (0.0, 0.0)
@@ -156,7 +157,10 @@ _Call = grpc.aio.StreamUnaryCall[bytes, pb.MessagesClosed | None]
 
 
 class PeerStream:
-    """Sends messages to one peer in order, and drops them while the peer is unreachable.
+    """Sends messages to one peer in order.
+
+    `send` also queues while the peer is unreachable. `ReconnectPolicy` decides after each failed
+    attempt whether the queue is cleared.
 
     Create it in the running event loop: it connects at once, before there is a message. `close`
     stops it.
@@ -207,7 +211,8 @@ class PeerStream:
     def send(self, message: Message) -> None:
         """Queue `message`, or drop it and report the peer as unreachable.
 
-        A message is dropped if the queue is full, if it is too large, or after `close`.
+        A message is dropped if it is too large, if the queue is full, or after `close`.
+        `ReconnectPolicy` limits the rate of the reports.
         """
         size = message_size(message)
         if size > max_reassembled_bytes(self._config):
@@ -331,7 +336,9 @@ class PeerStream:
             if call.done() or self._needs_new_handshake() or (self._closing and not queue):
                 return
             if batch := queue.take(batch_bytes):
-                # The measurement also ends at an empty queue: its message may have been dropped.
+                # The latency of one message at a time is measured, from `send` to the end of its
+                # write. If that message was lost when the queue was cleared, no batch contains it.
+                # So the batch that empties the queue also ends the measurement.
                 start = None
                 if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
                     start, self._timed = timed[1], None

@@ -14,9 +14,9 @@ the queue at once, and the next attempt follows after about one second. Permissi
 different, because it is normal while this node joins. It counts as a lost connection, and is
 reported as a rejection only after the failures have lasted for a second.
 
-Any other error response of the peer is a *stream error*, and also clears the queue. The first gets
-a pause of at most 0.2 s, because its cause may be a single damaged batch. Another within 5 s gets
-about one second.
+A peer that answers that it is stopping also counts as a lost connection. Any other error response
+is a *stream error*, and also clears the queue. The first gets a pause of at most 0.2 s, because its
+cause may be a single damaged batch. Another within 5 s gets about one second.
 
 Invariants:
 
@@ -47,7 +47,8 @@ _RETRY_REJECTED: Final = (0.8, 1.2)
 #: after a network failure, a follower must receive a message before it campaigns.
 _MAX_RETRY: Final = 0.5
 #: A stream error counts as repeated if the previous one is less than these seconds old. A single
-#: error gets the short pause, because a follower without messages for one second campaigns.
+#: error gets the short pause, because a follower campaigns after an election timeout without
+#: messages, by default one second.
 _ERROR_INTERVAL: Final = 5.0
 #: Seconds for which the queue is kept after the connection was lost: the peer may be restarting.
 _KEEP_QUEUE_SECONDS: Final = 1.0
@@ -83,9 +84,9 @@ class ReconnectPolicy:
         self._retry = _RETRY
         self._unreachable_reported_at = -_REPORT_INTERVAL
         self._stream_error_at = -_ERROR_INTERVAL
-        #: An accepted stream ends the repetition of a TLS failure.
+        #: Is reset by an accepted stream, so that the next TLS failure is logged at once.
         self._tls_failures = _RepeatFilter()
-        #: Errors of accepted streams. They repeat although each new stream is accepted.
+        #: Is not reset by an accepted stream, because each repeated stream error follows one.
         self._stream_errors = _RepeatFilter()
 
     @property

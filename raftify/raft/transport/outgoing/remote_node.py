@@ -15,7 +15,7 @@ queries, and the read index if the caller is a node. All other methods are unary
 Example: `change_config` sends a `ChangeConfigRequest`. If no connection can be made, it raises
 `PeerUnreachable`, or `CertificateRejected` for a failure of TLS. The caller then knows that nothing
 has changed. If the connection breaks during the call, it raises `OutcomeUnknown`, because the node
-may have proposed the change. For `get_peers`, which changes nothing, both cases raise
+may have proposed the change. For `get_peers`, which changes nothing, a broken connection raises
 `PeerUnreachable`.
 
 Invariants:

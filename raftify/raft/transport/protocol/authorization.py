@@ -12,9 +12,9 @@ which this RPC allows, so `authorize` passes. `check_request` then refuses each 
 the addition of that machine.
 
 The module also decides in whose name a request runs. A proposal can begin with a session header
-(`raft/sessions.py`), which names the caller that owns the session. `check_request` overwrites that
-owner with the verified caller, so it changes the request. The stream of proposals uses `owner_for`
-and `caller_of` for the same purpose.
+(`raft/sessions.py`), which names the caller that owns the session. Unless the caller is a member,
+`check_request` overwrites that owner with the verified caller, so it changes the request. The
+stream of proposals uses `owner_for` and `caller_of` for the same purpose.
 
 Invariants:
 

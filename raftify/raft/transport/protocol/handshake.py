@@ -175,7 +175,7 @@ def wants_forwarding(metadata: ReceivedMetadata) -> bool:
     """Return True if a member that does not lead must forward this call to the leader.
 
     Calls of nodes are never forwarded, so two nodes cannot forward a call to each other forever.
-    Programs with a generated stub send no metadata at all.
+    Other calls are forwarded unless they say "no", because a generated stub sends no metadata.
     """
     fields = _text_fields(metadata)
     return FROM_KEY not in fields and fields.get(FORWARD_KEY) != "no"

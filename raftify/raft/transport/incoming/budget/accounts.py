@@ -5,7 +5,7 @@ So a limit for the number of calls does not limit the memory, and one client cou
 Therefore each caller has an account, and each call has a `ClientCall` that counts its messages. A
 caller is the name in a certificate, or without TLS a connection. All clients that use the cluster's
 secret are one caller. The *budget* is the limit for the bytes of all callers
-(`Config.max_client_bytes`).
+(`Config.max_client_bytes`, but at least four times `Config.max_grpc_message_bytes`).
 
 One rule shares calls and bytes: a caller has *room* for more only while it has less than remains
 free. So one caller gets about half, and a second caller half of the rest. A call passes up to three
@@ -21,9 +21,10 @@ checks:
    without room is dropped, unless its reservation covers it. The call fails with Overloaded, or
    after a write with OutcomeUnknown.
 
-For example, the budget is 128 MiB, and a new client starts 50 queries. The node does not know the
-sizes of this client yet, so each query reserves the largest size, 8 MiB. Eight queries start and 42
-wait. The responses have 1 KiB, so later reservations shrink, and more queries run at a time.
+For example, a new client starts 50 queries, and the budget has its default of 128 MiB. The node
+does not know the sizes of this client yet, so each query reserves the largest size, by default
+8 MiB. Eight queries start and 42 wait. The responses have 1 KiB, so later reservations shrink, and
+more queries run at a time.
 
 `ClientCall` also applies the time slices of `slices.py`, reports to the watcher of `watcher.py`,
 and limits the running and the forwarded queries of a caller. With `reserve_large_response`, one
@@ -424,7 +425,7 @@ class ClientCall:
         return Overloaded(reason)
 
     async def reserve(self) -> None:
-        """Reserve bytes for the messages of a short call. Wait until there is room.
+        """Wait for room, and reserve bytes for a short call. A member reserves nothing.
 
         Raises:
             Overloaded: there was no room within `Config.proposal_timeout`.

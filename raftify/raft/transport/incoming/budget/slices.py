@@ -4,8 +4,9 @@ asyncio runs all ready tasks in one iteration. If a caller has requests ready on
 iteration can take seconds, and the node sends no heartbeats meanwhile. So `ClientCall`
 (`accounts.py`) lets the requests of a client start only within a time slice. The calls of members
 are exempt. A slice begins with the caller's first request, and admits at most 32 requests within
-10 ms. If no request had to wait, the next slice can begin in the next iteration. Otherwise the
-caller first pauses for as long as the iteration took.
+10 ms. On a stream, a request is a batch or a part of a large batch. If no request had to wait, the
+next slice can begin in the next iteration. Otherwise the caller first pauses for as long as the
+iteration took.
 
 For example, a caller has 100 requests ready, and each takes 4 ms. Three of them start, and 97 wait.
 The iteration has taken 12 ms, so the caller pauses for at least 12 ms. Raft and the other callers

@@ -26,8 +26,8 @@ Invariants:
 - The watcher closes only connections at the node's ports. Raft messages and the calls that members
   forward cause no disconnect.
 - It searches for incomplete requests only after the process has grown by an eighth of the budget,
-  or the number of connections has more than doubled and grown by 64. The search reads all open
-  files, so it is slow.
+  or the number of connections exceeds twice that of the last search by 64. The search reads all
+  open files, so it is slow.
 - Its garbage collections take about 5 % of the time at most.
 - Cases 2 and 3 work only on Linux, and case 1 does not work on Windows; see `sockets.py`.
 """
