@@ -2,9 +2,10 @@
 
 Links: the owner of a data directory could replace a file by a symbolic link, for example to
 /etc/passwd. A command that runs as root would then overwrite that file. `private_opener` refuses a
-file that is a link, except on Windows, and creates files that only their owner can use. It follows
-links to directories. So `reject_links` searches given names in the data directory, and all below
-them, for links. The data directory itself may be a link.
+file that is a link, except on Windows, and creates files that only their owner can use. But it
+follows a link among the directories of the path, and LMDB and RocksDB open their files themselves.
+So `reject_links` searches given names in the data directory, and all below them, and raises
+StorageError for a link. The data directory itself may be a link.
 
 Syncs: `sync_file` chooses the system call that makes data durable on this platform.
 

@@ -10,8 +10,9 @@ thread. gRPC waits for events in C code, which would stop all of them, including
 - eventlet is refused for clients, too, if it has patched the threads. The native threads share
   locks and events with the program, and those of eventlet fail between native threads.
 
-Each refusal is a ConfigError. This module only detects the patches and provides the two classes.
-`blocking/loop_thread.py` and the transport's `channel.py` use them.
+A process uses gevent if gevent has patched `threading` or `socket`. Each refusal is a ConfigError.
+This module only detects the patches and provides the two classes. `blocking/loop_thread.py` and the
+transport's `channel.py` use them.
 """
 
 from __future__ import annotations

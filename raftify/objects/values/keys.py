@@ -7,9 +7,11 @@ MessagePack does not keep that order, so keys have a separate encoding:
   "ab".
 - An `int` begins with a byte for its sign and its length: -1 is 7F FF, 5 is 81 05, and 256 is 82 01
   00.
-- A `date` and a `datetime` are stored as an `int`, and a `UUID` as its 16 bytes.
+- A `date` is stored as an `int`, and a `UUID` as its 16 bytes.
+- A `datetime` is a byte that says whether it has a zone, and an `int`. All times without a zone
+  sort before those with a zone.
 - A member of an enum is stored as its value if all values are `int` or all are `str`, and otherwise
-  as its name.
+  as its name. The members sort in that order, not in the order of their definition.
 - A tuple is its encoded items, joined. So ("a", 5) is 61 00 00 81 05.
 
 A `Literal` or a named tuple of these types is also supported. Another type of keys, such as `float`

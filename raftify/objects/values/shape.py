@@ -22,6 +22,8 @@ Invariants:
   `StoredAs`, the order of the fields and the values of defaults have no effect on it.
 - The `fingerprint` also covers the defaults in the records' classes. Members report it to the
   leader. The default of a plain field is not a part of the shape.
+- A field that a release has added to a record's class must keep its default, because old records
+  lack the field. Another default is a forbidden change, although the `name` stays the same.
 - A removed name stays in the stored shape, and cannot be used again.
 - A plain `dict` can become a table with the same type of keys; `Field.records_of_dict` splits its
   record. No other change between a plain field and a table is allowed.

@@ -2,7 +2,8 @@
 
 A watch yields one `Change` for each transaction that has changed a selected record. It has the
 revision, the name of the command, the new values, and the deleted keys and ranges. It has no old
-values. `history.py` keeps and selects the transactions.
+values, and omits the records that the watch has not selected. `history.py` keeps and selects the
+transactions.
 
 A member sends the changed records as bytes, and selects them by a range of stored keys, so it needs
 no class for a watch. The watching program translates in both directions: `watched_keys` turns the

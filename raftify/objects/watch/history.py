@@ -10,7 +10,10 @@ that, a watch gets its new position from time to time, even if no change has mat
 For example, the history has the changes after revision 100, up to 180. A watch after 150 gets 151
 to 180, and then waits. A watch after 90 gets ChangesLost. A watch after 200 comes from a member
 that is ahead, so it waits until this member has caught up with the leader. If revision 200 does not
-exist then, for example because a recovery has lost it, the watch gets ChangesLost.
+exist then, the watch gets ChangesLost.
+
+A recovery can lose transactions that a watch has seen. So a position also has the unique id of the
+cluster, which a recovery changes. A watch with another id gets ChangesLost.
 
 `follow` serves a watch in this process, and `stream` that of a client. `position` returns where a
 new watch begins. The watches unpack the entries on the event loop. They do this in small steps, one

@@ -3,16 +3,18 @@
 Each update from a member has the position after it: a revision, and the unique id of the cluster,
 which changes with a recovery. The client keeps the last position in its request. For example, the
 stream from node 1 breaks when the client has revision 150. The client opens a stream to node 2 with
-`after=150`, and the program sees no gap and no repetition. `RaftServiceClient.stream` chooses the
-member, `history.py` is the member's side, and `change.py` decodes the records.
+`after=150`, and the program sees no gap and no repetition. A recovered cluster answers an old
+position with ChangesLost. `RaftServiceClient.stream` chooses the member, `history.py` is the
+member's side, and `change.py` decodes the records.
 
 Errors are handled in three ways:
 
 - After a temporary error, such as an unreachable or stopping member, a timeout or a missing leader,
   the client tries again without a limit, with a growing delay.
 - After ChangesLost or Overloaded, another member may have a longer history or fewer watches. So the
-  client makes as many attempts as it has addresses, and 16 further ones if the first error was
-  Overloaded. If none brings an update, it raises the first error.
+  client makes as many attempts in total as it has addresses, and 16 further ones if the first error
+  was Overloaded. An attempt that fails with a temporary error now counts, too. If no attempt brings
+  an update, the client raises the first error.
 - Each other error ends the watch at once.
 """
 
