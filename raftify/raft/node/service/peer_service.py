@@ -10,10 +10,13 @@ snapshots. It also gives the transport access to other parts of the node: `NodeS
 
 It also handles the opposite case: a peer rejects this node. NodeRemoved and StoreIdMismatch (the
 cluster knows this id with another disk) mean that this node must stop, but a single peer can be
-wrong. Example: node 3 of five voters was removed while it was stopped, and now restarts. Node 1
-answers NodeRemoved. Node 3 logs it, and contacts the other members. When three of the four other
-voters have rejected it, it stops. One answer is enough if it confirms that a quorum has persisted
-the removal, or if this node knows no other member; see `report_rejected`.
+wrong. So the node stops when more than half of the other voters have rejected it since its start.
+For StoreIdMismatch, the learners count, too. One answer is enough if it confirms that a quorum has
+persisted the removal, or if this node knows no other member; see `report_rejected`.
+
+Example: node 3 of five voters was removed while it was stopped, and now restarts. Node 1 answers
+NodeRemoved. Node 3 logs it, and contacts the other members. When three of the four other voters
+have rejected it, it stops.
 
 Invariants:
 

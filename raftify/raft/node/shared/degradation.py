@@ -10,8 +10,9 @@ act.
 Example: a flush takes 2 ms on node 1, 3 ms on node 2, and 400 ms on node 3. The limit for node 3 is
 about 50 ms + 5 * 2 ms, so its disk is bad. Node 3 is *suspect* at once, and is avoided as the next
 leader. After three such rounds in a row it is *degraded*: the status shows a `Problem`, and if node
-3 leads, `AutomaticTransfer` can move the leadership. If a member has finished only one
-flush since its start, and that flush was slow, the member is only suspect.
+3 leads, `AutomaticTransfer` can move the leadership. One round without a bad value ends both
+states. If a member has finished only one flush since its start, and that flush was slow, the member
+is only suspect.
 
 The delay of the event loop and blocking calls of the state machine are compared in the same way,
 with other floors. The round trip of a *link* between two members is compared with the time in which

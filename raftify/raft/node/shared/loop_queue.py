@@ -7,9 +7,10 @@ batches. The work is of five types: messages of peers, proposals, function calls
 report that a Ready is durable.
 
 Example: a caller wants a leader transfer. `RaftLoopExecutor.call` queues the function and waits.
-`RaftLoop` wakes and runs the function on its own task. The caller gets the result or the error, or
-DeadlineExceeded if its timeout ends first. With `leader_only`, a node that does not lead at that
-moment raises NotLeader instead of running the function.
+`RaftLoop` wakes and runs the function on its own task. The call then returns, or raises the
+RaftifyError of the function. It raises DeadlineExceeded if its timeout ends first. With
+`leader_only`, a node that does not lead at that moment raises NotLeader instead of running the
+function. `RaftLoopExecutor.submit` also returns a result, which the function can set later.
 
 Invariants:
 
@@ -21,6 +22,7 @@ Invariants:
 - Ticks do not accumulate. After a blocked event loop, many ticks at once would start an election.
 - `RaftLoopExecutor` skips a function if its caller has stopped waiting before the function's start.
   A timeout does not undo what a function has begun.
+- An exception of a function that is no RaftifyError stops the node. So does a failure of the core.
 - After `close`, new messages, proposals and calls fail with NodeStopped.
 """
 

@@ -27,8 +27,8 @@ Invariants:
   of `notify` wakes no call.
 - When the node has ended, a new wait raises NodeStopped. So does a call that still waits, unless it
   waits for an index that was applied.
-- Two waits that would never end raise ConfigError: a wait on another event loop, and a wait inside
-  a call of the node's own state machine.
+- Two waits could last forever: a wait on another event loop, and a wait inside a call of the node's
+  own state machine. They raise ConfigError, also if the condition is true already.
 """
 
 from __future__ import annotations

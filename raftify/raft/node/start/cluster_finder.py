@@ -9,7 +9,7 @@ answer (decision 20). A node is *new* if it has no log and no vote. The first ca
 2. An answer has a membership with the store id of this data directory. A new node takes its id from
    there. The node contacts the leader, in case one of them has an old address of the other.
 3. An answer has a membership without this node. If an answer names a leader, the node asks that
-   leader to add it as a learner, unless it has the log of a removed node. A new node without a
+   leader to add it (`ask_to_join`), unless it has the log of a removed node. A new node without a
    fixed id first reserves one. The node stops if it is refused for too long: another machine uses
    its name, or its fixed id belongs to another disk.
 4. The node is new, and so are all nodes in its list of addresses. They create a cluster.
@@ -29,8 +29,8 @@ Invariants:
   the last 3 s that they are new and have the same plan.
 - It creates none for about 10 s after a call that names a cluster, unless the caller answers that
   it is new. With `Config.initial_peers`, it ignores callers, and need not have run for 3 s.
-- It creates none if it is a learner, if its settings forbid that, or if its directory still has the
-  log of an earlier member.
+- It creates none with `Config.learner`, if its settings forbid that, or if its directory still has
+  the log of an earlier member.
 - A node with a log or a vote never creates a cluster. A node with a log joins no other cluster.
 - At most one action (take an id, create, join) runs at a time.
 """

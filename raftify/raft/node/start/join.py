@@ -2,6 +2,9 @@
 
 `ask_to_join` gives the addresses of the members to the transport, so that this node can respond to
 them. It then sends one membership change, and raises its errors. The node must have its id already.
+The leader adds the node as a learner, and promotes it when it has caught up, unless the node has
+`Config.learner`. `Raft.join_cluster` waits for the promotion, and `Raft.open` does not wait here.
+
 The caller finds the leader, and repeats the request. The leader's side is in `node/membership/`.
 """
 

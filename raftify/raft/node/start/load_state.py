@@ -4,8 +4,11 @@ The source is the first usable one of these: the state machine's own files, the 
 clean stop, and the latest snapshot. Other parts do the loading; this module chooses. If the state
 machine has a digest (a hash of its state) and is no `PersistentStateMachine`,
 `StateComparison.check_replay` then applies the log up to the last digest on which the members
-agreed, if the log has one, and compares. An error fails the start. The remaining entries are
-applied when the node runs.
+agreed, if the log has one, and compares. The remaining entries are applied when the node runs.
+
+The start fails if the chosen source cannot be loaded, or if the digest differs. If the previous
+process has ended with a difference, too, and there are other voters, a difference in `check_replay`
+does not fail the start: the node repairs its state when it runs.
 """
 
 from __future__ import annotations

@@ -7,8 +7,9 @@ and the settings. The storage itself recognizes copied files, but not a copy of 
 `storage/records/origin.py`. `ClusterFinder` makes the decisions that need other nodes.
 
 `open_data_directory` is the first step of `Raft.open`. It *sets aside* a copied or restored log:
-the data moves into a subdirectory, and the node continues as a new one. A log that records the
-removal of its node is set aside with `rejoin`, and raises NodeRemoved without it.
+the data moves into a subdirectory, and the node continues as a new one. It can then join a cluster,
+but cannot create one. A log that records the removal of its node is set aside with `rejoin`, and
+raises NodeRemoved without it.
 
 `prepare_store` runs at every start. It refuses a copied storage, one of another node or cluster,
 and settings that would have no effect. A storage with a log is resumed; with
