@@ -6,9 +6,9 @@ heartbeats to other peers. So each peer has a `PeerStream` with a separate queue
 such as forwarded proposals.
 
 For incoming calls there is one server on the client port, and optionally a second one on the peer
-port. Each has a separate limit for connections, so clients that fill the client port cannot lock
-out the members. `incoming/server.py` has the handlers. Both servers share one `ClientBudget`, which
-limits the calls and the bytes of clients.
+port. Each has a separate limit for connections. So with a peer port, clients that fill the client
+port cannot lock out the members. `incoming/server.py` has the handlers. Both servers share one
+`ClientBudget`, which limits the calls and the bytes of clients.
 
 `start` checks the TLS settings, and begins the daily check for expiring certificates. Before a
 server binds its port, `resolve_own_address` tests the address, because gRPC does not report why
@@ -25,7 +25,7 @@ Invariants:
 - A transport is started once. There is at most one current stream for each peer.
 - `send` never waits. It drops a message to a node that `update_peers` has not named. For a
   snapshot, the node then gets a report of failure.
-- No port outside loopback is opened without TLS, a secret, or `insecure=True`.
+- A port outside loopback needs a secret, TLS that requires client certificates, or `insecure=True`.
 - `stop` first closes the outgoing connections, and then the servers.
 """
 

@@ -3,7 +3,8 @@
 The console, the routes for monitoring and the gateway of the etcd API use aiohttp. The server of
 asyncio can neither limit its connections nor reload certificates. So this module accepts the
 connections itself, runs each TLS handshake with the current certificates, and passes the connection
-to aiohttp. It does not check who the caller is; a handler must do that.
+to aiohttp. The handshake verifies a required client certificate, but a handler must check the
+role of the caller.
 
 The gateway uses `listen`, with the TLS settings of its node. At the limit of connections, `listen`
 by default closes each new connection, so the clients of a gateway keep their streams.

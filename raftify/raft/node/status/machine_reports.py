@@ -9,7 +9,7 @@ problem "attribute `problems`" until the program assigns a valid value.
 
 Invariants:
 
-- No exception of the program leaves this module.
+- An `Exception` from reading an attribute becomes a problem, and does not leave this module.
 - The results have the types that `decode_report` requires, so clients can still read the report.
 - A state machine cannot report a problem in the name of the node; see `_accepted`.
 """

@@ -4,7 +4,7 @@
 membership. It also has the problems that `HealthMonitor` found at its last check. Only a leader
 adds the progress of each peer, and the time since its last contact with a quorum; `Readiness` uses
 that time, too. After the stop, the indexes of the log keep the values of the last `read` before it,
-because the storage is closed.
+because the storage is closed. A stopped node reports no problems.
 
 This module keeps no history and exports nothing. `monitoring/prometheus.py` is the exporter.
 """

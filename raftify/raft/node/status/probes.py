@@ -14,11 +14,11 @@ A probe has no separate response. The next probe in the other direction *answers
 both numbers in it (`echo` and `held`). Node 1 receives that probe at 10.602, so the round trip took
 2 ms. The same probe gives the difference of the wall clocks.
 
-A lost probe or a late answer is an *outage*. When the next answer arrives, the outage is recorded
-as two round trips of at least a whole round. A link reports the fourth longest of its last ten
-round trips as its *slow round trip*. So repeated outages make a link look slow, but a single short
-one does not. While a member's probes arrive but answer no recent probe, each round adds a round
-trip of a whole round.
+A link has an *outage* if a probe of the other member is lost, or if no answer arrives for 2.5
+rounds. When the next answer arrives, the outage is recorded as two round trips of at least a whole
+round. A link reports the fourth longest of its last ten round trips as its *slow round trip*. So
+repeated outages make a link look slow, but a single short one does not. While a member's probes
+arrive but answer no recent probe, each round adds a round trip of a whole round.
 
 Invariants:
 

@@ -4,8 +4,8 @@ A load balancer or a rollout asks three questions, and each includes the earlier
 each check is the reason for its failure, or "" if it passes.
 
 - `alive` passes until the node has stopped or failed, also while it starts.
-- `leader` passes if the node runs and has had a message of its leader within two election timeouts.
-  So followers pass, too. The leader itself needs such messages of a quorum.
+- `leader` passes if the node runs and has had a Raft message of its leader within two election
+  timeouts. So followers pass, too. The leader itself needs such messages of a quorum.
 - `caught_up` passes if the state is nearly up to date. The node cannot know this alone.
 
 Example: the leader has committed entry 9,000, and node 3 waits for a snapshot, with a log that ends

@@ -13,8 +13,8 @@ connects, and checks the revocation list if `TlsConfig.crl` is set.
 
 gRPC's threads do not survive a fork. The module therefore tracks the channels and servers that it
 creates. If none is in use any more, a fork on Linux waits for up to about two seconds until these
-threads have ended, so that the child can use gRPC. If one still exists at the fork, the child gets
-a ConfigError at its first channel or server, instead of calls that hang. The module also sets
+threads have ended, so that the child can use gRPC. If a channel or server still exists at the fork,
+the child gets a ConfigError when it creates one, instead of calls that hang. The module also sets
 GRPC_ENABLE_FORK_SUPPORT=0 in the environment, unless the variable is set, because gRPC's fork
 handlers can crash child processes.
 
@@ -25,7 +25,7 @@ Invariants:
   gevent.
 - A `Dialer` runs at most one attempt to connect at a time. An attempt continues if its callers time
   out or are cancelled.
-- Two channels never share a TCP connection, so a snapshot cannot delay heartbeats.
+- Two channels never share a TCP connection, so heartbeats do not queue behind a snapshot.
 """
 
 from __future__ import annotations

@@ -14,17 +14,17 @@ checks:
 1. `ClientBudget.admit` counts the call, or refuses it. Each role and kind of call has a capacity.
 2. The size of a message is known only when the message exists. So a call that can have large
    messages, such as a query, first reserves the size of its caller's recent messages. It waits
-   while the caller has no room, or holds a quarter of the budget; waiting callers are served in
-   rotation. A stream of proposals or a watch instead waits before its next message while the caller
-   holds that quarter.
-3. The real request and response count as "held" until gRPC has sent the response. A large message
-   without room is dropped, unless its reservation covers it. The call fails with Overloaded, or
-   after a write with OutcomeUnknown.
+   while the caller has no room, or *holds* a quarter of the budget. Waiting callers are served in
+   rotation. After `Config.proposal_timeout`, the call fails with Overloaded. A stream of proposals
+   or a watch instead waits before its next message while the caller holds that quarter.
+3. The caller holds the real request and response until gRPC has sent the response. Reserved bytes
+   do not count as held. A large message without room is dropped, unless its reservation covers it.
+   The call fails with Overloaded, or after a write with OutcomeUnknown.
 
 For example, a new client starts 50 queries, and the budget has its default of 128 MiB. The node
 does not know the sizes of this client yet, so each query reserves the largest size, by default
-8 MiB. Eight queries start and 42 wait. The responses have 1 KiB, so later reservations shrink, and
-more queries run at a time.
+8 MiB. Eight queries reserve half of the budget and start, and 42 wait. The responses have 1 KiB, so
+later reservations shrink, and more queries run at a time.
 
 `ClientCall` also applies the time slices of `slices.py`, reports to the watcher of `watcher.py`,
 and limits the running and the forwarded queries of a caller. With `reserve_large_response`, one
@@ -39,7 +39,7 @@ Invariants:
 - A member that forwards calls has already applied its budget to them. Here its calls are not
   limited in number, and do not wait for room or for a time slice. Only its responses can be
   dropped.
-- Raft's messages and snapshots do not use the budget.
+- The streams for Raft's messages and snapshots do not use the budget.
 """
 
 from __future__ import annotations
