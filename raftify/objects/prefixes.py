@@ -3,7 +3,8 @@
 A member receives each request and query as bytes. Most are plain calls of a command or a query. The
 others are calls with an idempotency key, requests of an operator, and queries of the tools and the
 watches. This module only defines their prefixes. `member.py` checks them, except for `KEY_PREFIX`,
-which `leader/executor.py` checks.
+which `leader/executor.py` checks. The request for a command begins with the header of its
+`Session`. The call, or `KEY_PREFIX`, follows that header.
 
 A plain call is a MessagePack array. No MessagePack value begins with the byte 0xC1, so each prefix
 begins with that byte. No prefix is the beginning of another one, or of the header of a `Session`.

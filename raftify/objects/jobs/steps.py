@@ -21,7 +21,7 @@ without other timers. The third unfinished attempt makes the timer a dead letter
 After an ordinary failure, a job is repeated after 1 s, 2 s, 4 s and so on, up to 10 min. A timer
 has ten attempts, and an effect has its `attempts`. After the last one, the job is a dead letter.
 But if the command for an effect's result accepts an `EffectFailure`, that command gets the failure
-instead.
+instead. An unfinished attempt of an effect is an ordinary failure, so the effect can run again.
 
 Invariants:
 
@@ -32,7 +32,8 @@ Invariants:
 - After its result is stored, an effect does not run again, even if the command for it fails.
 - A job never starts before its `time` on the leader's wall clock, and none is claimed while the
   jobs are paused after a restore.
-- A periodic command has at most one job, and runs once for any number of missed periods.
+- A periodic command has at most one job, and runs once for any number of missed periods. The next
+  period replaces its dead letter, unless that job had three unfinished attempts.
 """
 
 from __future__ import annotations

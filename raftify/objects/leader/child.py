@@ -1,6 +1,6 @@
 """ChildRunner: runs the executor in a child process, which a signal can end at any moment.
 
-A thread cannot stop C code that holds the GIL, and its crash ends the member. With
+On a thread, a command that hangs in C code cannot be stopped, and a crash ends the member. With
 `subprocess=True`, the commands therefore run in a child process (decision 38). Reads and effects
 still run in the member. The runner sends each `ExecutorJob`, a list of requests, over a socket, and
 receives its `Batch`: the results and their log entry. From a large job, it sends only the first

@@ -27,6 +27,7 @@ Invariants:
 - A switch needs the new shape on a majority. Otherwise the next leader might be unable to execute.
 - A change that would make records unreadable is always refused. A loss of data needs `removes` in
   the class, or an administrator's `accept-shape`, which is valid only while that request waits.
+  A switch to a lower version needs `accept-shape`, too.
 - A member refuses reads with ShapeMismatch if its class would misread the records, has a lower
   version, or lacks a stored field that is not in `removes`.
 """

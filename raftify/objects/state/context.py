@@ -2,16 +2,17 @@
 
 A method of the user gets only `self` and its arguments. It calls `context()` for the revision and
 the clocks, for random numbers, and to schedule or cancel jobs: timers and effects
-(`scheduling.py`). An effect gets its idempotency key from it. Outside of a command, read or effect,
-`context()` raises ConfigError.
+(`scheduling.py`). An effect gets `Context.key` from it, an idempotency key for the system that the
+effect calls. Outside of a command, read or effect, `context()` raises ConfigError.
 
 A command or read finds its `Context` through the `Scope` of its thread. An effect has no scope, and
 uses a context variable, because many `async` effects share one thread.
 
 `Scope` is the internal state of one running command or read. It limits the records that stay in
 memory to 100,000 and 64 MiB. These are the changed records of tables, and the mutable ones that a
-command has loaded. `transaction.py` limits the size of the changes. The scope also remembers a
-fatal error, because the user's code can catch any exception.
+command has loaded. Only their stored bytes count, not their new values: `transaction.py` limits the
+size of the changes after the command has returned. The scope also remembers a fatal error, because
+the user's code can catch any exception.
 
 For example, a command changes 100,001 records in a loop with `except Exception: continue`. The last
 record exceeds the limit, so the scope stores the error in `failure` and raises it. The loop catches
