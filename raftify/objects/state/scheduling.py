@@ -10,14 +10,15 @@ pending jobs into changes of records (`store/jobs.py`), and the leader later run
 Each job has a key and a name. The key is a UUID that is computed from the cluster uid, the revision
 and the job's number in its command. The name is the key, unless the program chooses one. For
 example, revision 7 schedules a timer with the name "expire-17". Revision 9 uses this name again,
-which replaces the timer by one with a new key. `cancel("expire-17")` deletes it.
+which replaces the timer by one with a new key. `cancel("expire-17")` deletes it. An effect that
+has begun can still happen after its job was replaced or cancelled, but its `then` does not run.
 
 Invariants:
 
 - At most one stored job has a given name, and no two committed jobs have the same key.
 - A dead letter is a job that has failed finally, and waits for an operator. If a new job takes the
-  name of a dead letter, the dead letter stays, and is renamed to its own key. `cancel` deletes a
-  dead letter like any other job.
+  name of a dead letter, the dead letter stays, and is renamed to its own key. If that name is its
+  key already, it is replaced. `cancel` deletes a dead letter like any other job.
 - The arguments are encoded when the job is scheduled, so later changes of them have no effect.
 """
 

@@ -7,7 +7,7 @@ An instance is a view of the records for one transaction (`transaction.py`). The
 new instance for each command and read. `Bank()` creates one whose records are in memory
 (`memory.py`).
 
-`@command` and `@query` check their arguments, and refuse coroutines and generators. They replace
+`@command` and `@query` check their own options, and refuse coroutines and generators. They replace
 the method by a wrapper with a `Marker`, from which `Definition` learns the methods of the class. A
 direct call such as `self.deposit(...)` goes through this wrapper to the transaction of the
 instance. Within a command, the call is a part of the same transaction. On `Bank()`, it starts a new

@@ -23,6 +23,8 @@ Invariants:
   calls another method runs it in the same transaction.
 - The changes and the result of a command have at most `MAX_TRANSACTION_BYTES`. A larger command
   fails here, because `apply` cannot refuse an entry for its size.
+- The user's code cannot hide an exceeded size limit or an error of the store by catching it. The
+  transaction keeps this error as its `failure`, and still fails at its end.
 - `run_command` and `run_query` return each error of the user's code as an encoded result. Only
   `Interrupted`, after a time limit, and an error of the store are raised. `run_function`, for a
   read with a function such as a lambda, encodes nothing and raises each exception.

@@ -1,7 +1,7 @@
 """Writes all records as a snapshot, and reads and checks a snapshot.
 
 A line with the name and the version of the format is followed by blocks. Each block has its size in
-four bytes, and a MessagePack list of keys and values in key order. The size 0 ends the snapshot.
+four bytes, and a MessagePack list of (key, value) pairs in key order. The size 0 ends the snapshot.
 Only one block is in memory at a time, so the records can be larger than the memory.
 
 Equal records give equal bytes, so the members also hash these bytes to compare their states.

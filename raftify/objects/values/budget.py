@@ -13,9 +13,10 @@ set or a dict. They also check the exponent of each `Decimal`.
 
 Arguments of up to 2 KiB are not scanned. They get a budget only if their types allow a `Decimal`.
 
-A set or a dict costs the square of the number of its keys, like the time in the worst case. Keys
-with equal hashes cost more. For example, one call can have one set of 10,000 integers, or 100 sets
-of 1,000. A set of only `str` or `bytes` has no such cost, because their hashes have a secret.
+Sets and dicts also have a second, separate limit. Each one costs the square of the number of its
+keys, like the time in the worst case. Keys with equal hashes cost more. For example, one call can
+have one set of 10,000 integers, or 100 sets of 1,000. A set or a dict with only `str` or `bytes` as
+keys has no such cost, because their hashes have a secret.
 
 Invariants:
 

@@ -23,10 +23,10 @@ Invariants:
 - The validators of an argument run again on the member, because the caller can have another
   release. They get a copy: they can refuse the argument, but cannot change it. They do not run for
   the stored arguments of a job, or for a plain dataclass with an `InitVar`.
-- An attribute that is not a field would be lost, so writing it raises Mismatch. The value of a
-  `cached_property` is the exception. For the same reason, `check_constant` refuses a mutable class
-  attribute of a record's dataclass with ConfigError.
-- The order of the fields in the class has no effect on the bytes.
+- An attribute that is not a field would be lost, so encoding its instance raises Mismatch. The
+  value of a `cached_property` is the exception. For the same reason, `check_constant` refuses a
+  mutable class attribute of a record's dataclass with ConfigError.
+- The order of the fields in the class has no effect on the bytes of a record.
 """
 
 from __future__ import annotations
@@ -134,7 +134,7 @@ class FieldsForm(Form):
         self._names = {*self._by_name}
         self._keys = {UNSET, IGNORABLE, *(a.stored_name for a in attributes)}
         self._readers = [(a.name, a.stored_name, a.form.native, a.form) for a in attributes]
-        # The order of the fields in the class has no effect on the bytes.
+        # The order of the fields in the class must have no effect on the bytes of a record.
         self._sorted = sorted(attributes, key=lambda a: a.stored_name)
         self._writers: list[tuple[str, str, Any, Form]] = [
             (a.name, a.stored_name, a.form.native, a.form) for a in self._sorted

@@ -10,8 +10,10 @@ A type may become wider, such as `int` to `float` or to `int | None`. Scalars, a
 of them, may become `Any`. An enum, a `Literal` and a union may gain members. But if `Cat` becomes
 `Cat | Dog`, `Cat` needs `StoredAs("")`, because its old records do not name their class. A class
 may gain a field with a constant default. A narrower or different type is an obstacle, and so is a
-removed field. `reads_keys` and `accepts_keys` make the check for the keys of a table, which cannot
-become wider, except that an enum may gain members.
+field that was removed from a class inside the records.
+
+`reads_keys` makes the check for the keys of a table, which cannot become wider, except that an enum
+may gain members. `accepts_keys` checks the keys of a stored `dict` that becomes a table.
 
 The last layout alone does not show what old records contain. For example, release 2 adds
 `frozen = False` to `Account`, and release 3 changes this default to True. The records of release 1

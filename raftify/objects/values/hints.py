@@ -23,7 +23,9 @@ Invariants:
 - Each class gets one form in a builder, so a class can refer to itself. A recursive alias gets a
   `LaterForm`.
 - A record that lacks a field needs a *constant* default, which is equal in each process. A default
-  can count as constant only if it is a value, or if the code of its factory shows that.
+  can count as constant only if it is a value, or if the code of its factory shows that the result
+  is always the same. For example, the factories `list` and `lambda: [1]` count, but `uuid4` does
+  not.
 - Limits such as `Field(ge=0)` become a `LimitedForm` only for arguments. A check that only pydantic
   can run, such as `pattern`, is an error on an argument outside of a pydantic class.
 - pydantic is recognized by its attributes, and never imported, because it is optional.
