@@ -1,9 +1,12 @@
 """The worker threads of a node, which keep disk I/O and user code off the event loop.
 
-A blocked event loop sends no heartbeats. So each kind of blocking call has one thread
-(`Executors`): writes to the log, calls of the state machine that are not coroutines, and writes to
-snapshot files. `ThreadWorker.run` queues a call for such a thread, and returns a future of the
-event loop. The simulation replaces the threads by other implementations of `SerialExecutor`.
+A blocked event loop sends no heartbeats. So a node has three threads for blocking calls
+(`Executors`). The first writes to the log. The second runs the calls of the state machine that are
+not coroutines. The third writes snapshot files, and computes the digests of a persistent state. So
+the third thread also runs user code.
+
+`ThreadWorker.run` queues a call for such a thread, and returns a future of the event loop. The
+simulation replaces the threads by other implementations of `SerialExecutor`.
 
 A thread can starve beside a busy event loop (decision 40). Example: a call reads 100 records from
 LMDB, which releases the GIL for each. While the event loop computes, the thread waits for Python's
@@ -17,10 +20,11 @@ loop does not pause for it. There are no pauses on a platform that cannot read t
 another thread.
 
 User code may never end. A worker has no timeout, but its owner can call `ThreadWorker.interrupt`.
-Replicated objects do that with their workers. It closes the worker, and raises an exception inside
-its thread. This ends a loop in Python, but not a call of a C function or the wait for a lock. While
-the thread seems to take or release a lock, `interrupt` delays the exception, and gives up after
-about a second.
+Replicated objects do that with their workers. `interrupt` raises an exception inside the thread.
+This ends a loop in Python, but not a call of a C function or the wait for a lock. While the thread
+seems to take or release a lock, `interrupt` delays the exception, and gives up after about a
+second. The worker refuses new calls afterwards. Calls that are already queued still run, unless the
+exception arrives between two calls and ends the thread.
 
 Invariants:
 
@@ -100,10 +104,13 @@ class InterruptibleExecutor(SerialExecutor, Protocol):
     """A SerialExecutor for code that may never end."""
 
     def interrupt(self, error: type[BaseException]) -> list[str]:
-        """Stop without waiting, and raise `error` in the running call. Return its stack as lines.
+        """Refuse new calls, and raise `error` in the running call. Return its stack as lines.
 
         The exception ends a loop in Python. It does not end a call of a C function, or the wait for
-        a lock. Call this method on the event loop.
+        a lock. Calls that are already queued normally still run. Cancel their futures to prevent
+        that.
+
+        Call this method on the event loop. It does not wait for the thread.
         """
         ...
 
@@ -325,7 +332,8 @@ class Executors:
     Attributes:
         storage: writes to the log storage.
         machine: calls of the state machine that are not coroutines.
-        writer: writes to snapshot files.
+        writer: writes snapshot files and the archive of the log. It also runs user code: the
+            functions that `write_snapshot` and `start_digest` of the state machine return.
     """
 
     storage: SerialExecutor

@@ -1,14 +1,19 @@
 """What an operator sees of the jobs, and the request with which an operator changes them.
 
 A job, which is a timer or an effect, has no caller that would see its failure. So if the program
-uses jobs, `report_jobs` counts the stored jobs about once a second on each member. It puts the
-numbers of waiting jobs, late jobs and dead letters into the node's report, from which `status` and
-the metrics take them. It also reports four problems:
+uses jobs, `report_jobs` counts the stored jobs about once a second on each member. It puts three
+numbers into the node's report, from which `status` and the metrics take them:
+
+- Waiting jobs: all jobs except the dead letters. This number includes the running jobs.
+- Late jobs: they have been due for `_LATE_SECONDS`, and are not running. Only the leader counts
+  them. Paused jobs also count as late.
+- Dead letters: jobs that have failed finally, and wait for an operator.
+
+It also reports four problems:
 
 - Jobs exist, and are paused after a restore.
-- There are dead letters: jobs that have failed finally, and wait for an operator.
-- Jobs are late: they have been due for `_LATE_SECONDS`, and have not started. Only the leader
-  counts them, and paused jobs are not reported as late.
+- There are dead letters.
+- There are late jobs. This problem is not reported while the jobs are paused.
 - Jobs need a command or an effect that the release of this member lacks.
 
 Only the leader reports the first three, because they concern the whole cluster. Each member reports
@@ -85,6 +90,7 @@ class _Summary(NamedTuple):
     """The result of one count.
 
     Attributes:
+        waiting: the number of the jobs that wait or run.
         missing: names the commands and effects that jobs need, and that this release lacks.
     """
 

@@ -13,8 +13,9 @@ are::
     member -> child       `ExecutorJob`; the answer is `JobReply`
 
 For example, a command exceeds its time limit, and the member asks the template to end the child.
-The template sends SIGUSR2, on which the child writes its stack to a pipe. The template then kills
-the child, and answers with the exit code and the stack. The member asks for a new child.
+The template sends SIGUSR2. The child writes its stack to a pipe, and the same signal then ends it.
+As a fallback, the template sends SIGKILL when the pipe is closed or has been silent for 0.5 s. It
+answers with the exit code and the stack. The member asks for a new child.
 
 A child writes the index of its running request to shared memory, so that the member knows which
 command hangs or has crashed. After two idle seconds, the child closes the store until the next job.
@@ -27,7 +28,9 @@ Invariants:
 - A child opens the store only for reading. On Linux, it limits itself to about half of the memory
   of the machine or container, unless the process has a limit already.
 - Both processes ignore SIGINT, SIGTERM and SIGHUP, so commands run until the member has stopped.
-  Both end when the member is gone.
+- Both processes end with the member. On Linux, the kernel kills each of them when its parent ends
+  (PR_SET_PDEATHSIG). On other systems, the template sees that the member's socket is closed. It
+  then kills its child, and exits.
 """
 
 from __future__ import annotations
@@ -120,8 +123,8 @@ def frame(message: object) -> bytes:
 
 def digests_of(definition: Definition) -> dict[str, bytes]:
     """Return what two processes compare to find out whether they have the same class."""
-    # Compare the name of the shape, which omits the defaults. A default such as `datetime.now()`
-    # differs in each process.
+    # `Shape.name` is a hash of the fields, the types and the version of the class. It omits the
+    # defaults, because a default such as `datetime.now()` differs in each process.
     digests = {"the shape of the data": definition.shape.name.encode()}
     for name, method in definition.commands.items():
         code = getattr(inspect.unwrap(method.function), "__code__", None)

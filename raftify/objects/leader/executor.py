@@ -14,9 +14,12 @@ requests again.
 
 A request opens a session (`sessions.py`), calls a command with or without an idempotency key, or is
 a step that starts or ends timers and effects (`jobs/steps.py`). An `ExecutorJob` is the input for
-one batch. Without requests, it produces the entry that a leader may need first. That entry stores
-the cluster uid and the description of the class (`shapes.py`), advances the revision after a
-recovery, and pauses the timers and effects after a restore.
+one batch.
+
+For a job without requests, the executor always produces a *start entry*, unless the description of
+the class (the *shape*, `shapes.py`) cannot be stored. The pipeline decides when a leader needs such
+an entry. The entry stores the cluster uid, and the shape if it has changed. It also advances the
+revision after a recovery, and pauses the timers and effects after a restore.
 
 The executor is synchronous, and has no thread. A `Runner` calls it on a thread or in a child
 process, one `ExecutorJob` at a time. The pipeline appends the entry, and checks the time limit of a
@@ -30,8 +33,8 @@ Invariants:
 - But a call that would enlarge the data beyond the quota is refused, and gets no revision and no
   stored result. A batch with only such refusals has no entry.
 - `context().now` and `context().elapsed` never go back from one command to the next.
-- A batch ends after the request with which it exceeds 1 MiB or 50 ms. So it may answer only the
-  first requests of its `ExecutorJob`.
+- A batch ends after the request with which it exceeds 1 MiB or 50 ms. After 10 ms, it also ends
+  if the next request is a step. So it may answer only the first requests of its `ExecutorJob`.
 """
 
 from __future__ import annotations
@@ -75,8 +78,9 @@ _BATCH_BYTES: Final = 1 << 20
 #: members milliseconds: with short batches, a busy leader would create more entries, and get busier
 #: still.
 _BATCH_SECONDS: Final = 0.05
-#: After these seconds, a batch takes no further step of a timer or an effect. Callers wait for the
-#: batch, and a delay of a job matters less.
+#: After these seconds, the whole batch ends if its next request is a step of a timer or an effect.
+#: The requests after that step also wait for a later batch. The limit is short because callers wait
+#: for the batch, and a delay of a timer or an effect matters less.
 _STEP_SECONDS: Final = 0.01
 #: The maximum size of an entry: a batch that is almost full, a last transaction of the full size,
 #: and room for the sessions.
@@ -110,16 +114,20 @@ class Request(Struct, array_like=True, gc=False):
 class ExecutorJob(Struct, array_like=True):
     """The input for one entry. It has no relation to the jobs that commands schedule.
 
-    Without requests, its entry stores the cluster uid and the shape.
+    Without requests, its entry is a start entry (see the module docstring).
 
     Attributes:
         id: the id for the new entry.
         elapsed_offset: is added to `Request.monotonic` to get the elapsed time of the cluster.
         is_reset: each earlier entry is applied or will never be, so the overlay is emptied.
         available_bytes: the bytes that the quota admits for transactions that enlarge the data.
-        recoveries: `entry_recoveries` of the state machine. A new cluster uid shows only one
-            recovery. This number also counts the clusters that were lost between a backup and its
-            restore, but only after the first entry of the new cluster.
+        recoveries: `entry_recoveries` of the state machine. It prevents the reuse of revisions if
+            a backup is restored more than once. The start entry adds `RECOVERY_STEP` to the
+            revision for each recovery that the store has not counted yet.
+            Example: a backup of cluster A is restored as cluster B. B is lost, and the same backup
+            is restored as cluster C. The store has the uid of A, so the executor sees only one
+            recovery, and C would repeat the revisions of B. But this number becomes 2 when the
+            first entry of C is applied. The pipeline then requests another start entry.
         restore_id: `Membership.restore_id`. A new value pauses the timers and effects.
     """
 

@@ -21,8 +21,10 @@ Invariants:
 
 - CLEAN is written after the records are synced. Its removal is synced before the next write.
 - CLEAN is valid only while the file has the same name, size and modification time.
-- `create` gives each new file a new name, and changes CURRENT only when the file is complete. So an
-  open reader keeps its old file, together with LMDB's table of readers.
+- `create` changes CURRENT only when the new file is complete.
+- `create` gives each new file a new name, because readers can still have the old file open. LMDB
+  registers the readers of a file in its "-lock" file. With the same name, the readers of the old
+  and the new file would share one "-lock" file.
 
 The files have no version. A release that changes their format must also change `_checksum`. Each
 release then ignores the marker of the other one, and builds the records from the log.
@@ -49,7 +51,8 @@ from raftify.objects.store.records import StoreReader
 
 _CURRENT: Final = "CURRENT"
 _CLEAN: Final = "CLEAN"
-#: Only these files are deleted, because the program may have a directory with the same name.
+#: The names of the files that this module creates, except CLEAN. `_remove_files` deletes no other
+#: files, because the user's program may already keep its own files in a directory with this path.
 _OWN_NAME: Final = re.compile(rf"{_CURRENT}(\.new)?|[0-9a-f]{{8}}\.mdb({LOCK_SUFFIX})?")
 _FULL_ERRORS: Final = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT)
 #: A new file is synced each time after this number of bytes. Otherwise the next sync of the log can

@@ -4,8 +4,11 @@ The caller and the member are different processes, and can have different releas
 a `Method` from the type hints of its function. This module only encodes and decodes: it neither
 sends a call nor runs the function. A call is a MessagePack array of the name and a map of the
 arguments. For example, `deposit("a", 5)` is ["deposit", {"account": "a", "amount": 5}]. The
-arguments have names, so a release can add a parameter with a default. `essential_call` removes the
-arguments that have their default, so that an idempotency key recognizes a call after such a change.
+arguments have names, so a release can add a parameter with a default.
+
+An idempotency key must recognize a call after such a change. So the caller adds a list to the map,
+with the names of the arguments that have their default (`IGNORABLE` in `classes.py`).
+`essential_call` reads this list, and removes these arguments.
 
 A result is the encoded return value, or the byte `_FAILURE` and a `_Failure`. An exception that the
 method declares in its option `raises` travels as the names of its classes, its `args` and its
@@ -17,15 +20,19 @@ raftify.
 Invariants:
 
 - An argument with a wrong type, or outside of a limit such as `Field(ge=0)`, raises ConfigError in
-  the caller, before anything is sent. The member checks it again, and also runs the validators of
-  its class. It raises UnsupportedCommand before the method runs.
+  the caller, before anything is sent. The member checks each argument again, and also runs the
+  validators of its class. If one of these checks fails, the member raises UnsupportedCommand, and
+  the method does not run.
 - The member decodes a caller's arguments within a budget for work and memory (`budget.py`), unless
-  they are too small to need one. The stored arguments of a job have no budget, and are not
-  validated again.
+  they are too small to need one.
+- For the stored arguments of a job, the member still checks the types. It applies no budget, no
+  limits and no validators.
 - A response can select only a declared exception class, a subclass that the caller has loaded, or
   an error of raftify.
-- If the caller cannot decode the result of a command, it gets OutcomeUnknown and not CommandFailed,
-  because the command has run.
+- If the caller cannot decode the return value of a command, it gets OutcomeUnknown and not
+  CommandFailed, because the command has taken effect.
+- If the caller cannot rebuild a declared exception of a command, it gets CommandFailed, because the
+  command has changed nothing.
 """
 
 from __future__ import annotations
@@ -101,8 +108,11 @@ def split_call(data: bytes) -> tuple[str, Raw]:
 def essential_call(call: bytes) -> bytes:
     """Return `call` without the arguments and fields that have their default.
 
-    An idempotency key stores the hash of these bytes. They stay the same when a new release of the
-    caller adds a parameter with a default.
+    This function does not know the signature of the method. The caller has listed the names of
+    these arguments and fields in `call`, under the key `IGNORABLE`.
+
+    An idempotency key stores the hash of the returned bytes. They stay the same when a new release
+    of the caller adds a parameter with a default.
 
     Raises:
         UnsupportedCommand: `call` is not a valid call.
@@ -314,7 +324,12 @@ class Method:
             BUDGET.reset(token)
 
     def encode_result(self, value: object) -> bytes:
-        """Return the bytes of a result. Raise TypeError if it would not return exactly."""
+        """Return the bytes of a return value.
+
+        Raises:
+            TypeError: `value` does not match the hint, so the caller could not decode an equal
+                value with the same types. An example is a tuple for the hint `list[int]`.
+        """
         return self._result.encode(value)
 
     def encode_exception(self, error: BaseException) -> bytes:
@@ -398,7 +413,12 @@ def _builtin_base(kind: type[BaseException]) -> Any:
 
 
 def _take_apart(error: BaseException) -> tuple[list[_Value], dict[str, _Value]]:
-    """Return `args` and the attributes. Raise Mismatch for one that would not return exactly."""
+    """Return the encoded `args` and attributes of `error`.
+
+    Raises:
+        Mismatch: one of them is not plain data, and matches no hint of the exception's class. The
+            caller could not decode an equal value with the same types.
+    """
     kind: Any = type(error)
     known = _attribute_forms(kind)
 
@@ -408,8 +428,9 @@ def _take_apart(error: BaseException) -> tuple[list[_Value], dict[str, _Value]]:
         for hint in (*known.keys() & {name}, "", *known):
             with suppress(Mismatch):
                 return hint, write_bytes(known.get(hint, ANY), value)
-        # Tables, dicts and decimal numbers raise these exceptions, so the program cannot add a
-        # hint. Send the `repr` of the value instead.
+        # No hint matches. A KeyError of a table or a dict contains the key, which can have any
+        # type. A DecimalException contains classes. The program cannot add hints to these
+        # exceptions, because Python defines them. So the caller gets the `repr` of the value.
         if kind is KeyError or isinstance(error, DecimalException):
             return "", pack(short_line(repr(value)))
         raise Mismatch(

@@ -19,7 +19,11 @@ Invariants:
 
 - Entries are applied in log order, so all members compute the same memberships.
 - An entry up to `Membership.index` is skipped. After a restart the core returns such entries again,
-  but the stored membership contains them already.
+  but the stored membership contains their changes already.
+- `CompareStates` and `CorrectState` up to that index are skipped, too. That is safe, because they
+  only check the state, and a member without a digest for a comparison is not judged by it. The
+  start has its own check (`StateComparison.check_replay`), and the next comparison finds a
+  difference that remains.
 - A malformed entry, or a change that the core rejects, is ignored on all members. Its caller gets
   the error. An unknown command stops the node, because a newer release has written it and other
   members apply it.
@@ -91,7 +95,8 @@ class ConfChangeApplier:
         """Apply `entries`; return the membership if it changed."""
         before = self.membership
         for entry in entries:
-            # This condition skips proposals of users, which are nearly all entries.
+            # Nearly all entries are proposals of users, and are skipped here. A proposal has the
+            # type NORMAL, which is 0. Its context is empty, or EMPTY_PROPOSAL if it has no data.
             if (entry.entry_type or entry.context) and entry.context != EMPTY_PROPOSAL:
                 self._apply_entry(entry)
         return self.membership if self.membership is not before else None
@@ -107,7 +112,9 @@ class ConfChangeApplier:
         waiter = self.waiters.pop(term=entry.term, index=entry.index)
         try:
             if entry.index <= self.membership.index:
-                return  # after a restart: the membership on disk contains this entry already
+                # The core returns old entries again after a restart. The module docstring explains
+                # why all of them can be skipped, also `CompareStates` and `CorrectState`.
+                return
             if entry.entry_type is EntryType.NORMAL:
                 self._apply_command(entry)
                 resolved = [waiter]

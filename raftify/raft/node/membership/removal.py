@@ -6,17 +6,21 @@ and stops. Node 2 has not learned that the change is committed. So it still need
 1, and is never elected. `MembershipService` proposes the change, and calls two steps of this module
 that prevent this:
 
-- Before the change, a leader that would lose its vote transfers leadership to a remaining voter. If
-  that fails, or if it has tried recently, it proposes the change itself.
-- After the change, the call waits until a majority of the remaining voters has persisted the new
-  membership. The followers report this as the commit index in their responses, so the leader sends
-  heartbeats at each tick. If this node loses its leadership meanwhile and is still a member, it
-  asks the new leader to wait. A node that was removed itself waits until the members have confirmed
-  its removal. If the wait fails, the call raises, but the change remains applied.
+- Before the change, a leader that would lose its vote transfers leadership to a remaining voter.
+  If that succeeds, this node proposes nothing. The call fails, and the caller repeats it at the new
+  leader. If the transfer fails, or if the leader has tried one recently, it proposes the change
+  itself.
+- After the change, the call waits until a majority of the new voters has persisted the new
+  membership. It skips this wait if the change only adds voters, or if the result is a joint
+  configuration. The followers report their progress as the commit index in their responses, so the
+  leader sends heartbeats at each tick. If this node loses its leadership meanwhile and is still a
+  member, it asks the new leader to wait. A node that was removed itself waits until the members
+  have confirmed its removal. If the wait fails, the call raises, but the change remains applied.
 
 `check_not_removed` is the other side of that confirmation: it rejects the handshake of a removed
-node with NodeRemoved. That node stops when most of the other voters have rejected it, or when the
-leader adds that a majority has persisted the removal (`PeerServiceImpl.report_rejected`).
+node with NodeRemoved. That node stops when more than half of the other voters have rejected it. One
+rejection is sufficient if it has the flag `acked_by_quorum`. The leader sets this flag when a
+majority has persisted the removal. See `PeerServiceImpl.report_rejected`.
 
 Invariants:
 
@@ -95,10 +99,17 @@ class VoterRemoval:
         timeout: float,
         force: bool,
     ) -> None:
-        """Wait until `after` is on this node's disk and, if `change` removed a vote, at a majority.
+        """Wait until `after` is on this node's disk, and then on the disks of a majority of voters.
 
         If a voter is lost afterwards, another one still has the change and passes it on in an
-        election. The call does not wait for added voters: they may not be running yet.
+        election.
+
+        The wait for a majority is skipped in two cases:
+
+        - `change` only adds voters. They may not be running yet.
+        - `after` is a joint configuration. A removed voter is still a member then.
+
+        In all other cases, the voters that `change` adds count like the other voters.
 
         Args:
             before: the membership before `change`.
@@ -147,10 +158,13 @@ class VoterRemoval:
     ) -> None:
         """Let the new leader wait until a majority has persisted the change.
 
-        This node sends it a change that has no effect, but for which the leader waits in the same
-        way: the removal of the ids that were already removed. If there are none, it sends the empty
-        change, which would leave a joint configuration. The original change must not be sent again,
-        because another change may have reverted it meanwhile.
+        This node must not send the original change again, because another change may have reverted
+        it meanwhile. So it asks the new leader to remove `removed_ids` once more. That has no
+        effect, but the leader waits in the same way.
+
+        If `removed_ids` is empty, for example after a demotion, the request is the empty change.
+        That change has no effect only while the configuration is not joint. If another caller has
+        entered a joint configuration meanwhile, this request makes the leader leave it.
         """
         singles = (ConfChangeSingle(ConfChangeType.REMOVE_NODE, i) for i in sorted(removed_ids))
         change = ConfChangeV2(changes=tuple(singles))

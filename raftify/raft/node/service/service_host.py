@@ -8,9 +8,12 @@ and later with UnsupportedCommand. In that second, queries wait for `serve` if t
 no `query`.
 
 - A request starts only on the leader. Without an answer, it fails at the first tick after its
-  deadline, but may still take effect.
+  deadline, but may still take effect. If the handler has returned a coroutine or a task, that is
+  cancelled at the same time.
 - All queries of the node pass `answer_queries`. They go to the `Service` if it has `start_query`,
   and otherwise to the state machine. `ReadBatcher` has their limits, and obtains their read index.
+  Queries also wait for `StateComparison`, which compares digests of the members' states. They wait
+  until its check at the node's start has passed, and while this node's state is known to differ.
 - A stream runs on any member. The client fetches each message with a call of `read_stream`. Between
   two such calls, the stream is *idle*.
 
@@ -266,8 +269,10 @@ class ServiceHost:
 
     async def _start_queries(self, start: StartQuery, queries: list[Query]) -> None:
         """Pass all queries to the `Service`, which resolves their futures later."""
-        # No query may read a state that is wrong or not yet checked. The runner delays the queries
-        # of the state machine for that reason, but the `Service` does not use the runner.
+        # `StateComparison` checks this node's state against the agreed digests, at the start and
+        # then periodically. No query may read the state before the first check, or after a check
+        # has found a difference. The runner delays the queries of the state machine for that
+        # reason, but the `Service` does not use the runner.
         await self._condition.wait_for_verdict()
         for future, data in queries:
             if future.done():
@@ -297,7 +302,8 @@ class ServiceHost:
         step = stream.step
         self._reading.append(stream)
         try:
-            # Respond well before the caller's deadline: an error would end an idle stream.
+            # Respond well before the caller's deadline, also without a message. Otherwise the
+            # caller would get a timeout, and a stream would end only because it has no new message.
             await asyncio.wait([step], timeout=timeout / 2)
             message = self._take(stream)
         except BaseException:
@@ -332,7 +338,9 @@ class ServiceHost:
         """Create a stream. At the limit, close the stream that has been idle the longest."""
         if self._service is None or self._service.stream is None:
             raise self._no_handler("stream")
-        limit = self._config.max_client_calls  # the transport gives one caller at most half
+        # The transport lets one caller run at most half of this number of reads at the same time.
+        # It does not count idle streams, so one caller can have more than half of the open streams.
+        limit = self._config.max_client_calls
         if len(self._reading) >= limit:
             raise Overloaded(
                 f"{self._state.label} has {limit} streams already (Config.max_client_calls): "

@@ -17,9 +17,11 @@ old cluster and one for the new one, so a stops leading. The nodes b and c conti
 
 Invariants:
 
-- Any program can invent a cluster. So a rival must answer at an address in the settings or in the
-  membership. Other addresses count only if this node's cluster has one voter or the node lists only
-  itself, and only for a cluster that contains this machine.
+- Any program can invent a cluster. So only a *credible* cluster can be a rival. One trusted answer
+  makes a cluster credible. Its answers from all addresses then count.
+- An answer is trusted if its address is in the settings or in the membership. If this node's
+  cluster has one voter, or the node lists only itself, an answer from another address is also
+  trusted. The cluster in that answer must contain this machine.
 - After a restart, the only voter of a cluster leads only when it has waited 1.5 s for calls of
   another cluster, if its settings have addresses.
 - A node may lead again when the other cluster is no longer a rival. The only voter of a cluster may
@@ -152,9 +154,9 @@ class Rivals:
     def _credible_clusters(self, answers: Mapping[str, DiscoveryAnswer]) -> set[str]:
         """Return the UIDs of the clusters that can stop this node from leading.
 
-        Any caller can invent a cluster, so normally only answers from listed addresses count. A
-        node that is the only voter, or lists only itself, can learn of its real cluster only from
-        callers. It believes those whose cluster contains this machine.
+        Any caller can invent a cluster, so a cluster normally needs one answer from a listed
+        address. A node that is the only voter, or lists only itself, can learn of its real cluster
+        only from callers. So it also trusts a caller whose cluster contains this machine.
         """
         state = self._state
         is_alone = len(state.membership.conf_state.voters) == 1
