@@ -7,7 +7,8 @@ the parts report each such event to this one object by a named transition, and a
 `may_snapshot` and `may_lead`. The object itself detects and repairs nothing.
 
 `StateComparison` compares the digests. Its result is the `StateVerdict`. The leader's digest counts
-only if no digest has a majority. The verdict changes only in these ways:
+only if no digest has a majority. The verdict changes only in the following ways. An attempt at any
+other change raises InvariantViolation.
 
     TRUSTED               -> UNCHECKED               `begin_check`, when the node starts
     UNCHECKED             -> TRUSTED                 `pass_check`
@@ -18,8 +19,9 @@ only if no digest has a majority. The verdict changes only in these ways:
 
 Queries wait while the verdict is not TRUSTED. Three other facts are recorded beside the verdict:
 
-- Damage makes queries fail, unless the verdict keeps them waiting. A persistent state that differs
-  from the majority also counts as damaged.
+- Damage makes the queries of the state machine fail, unless the verdict keeps them waiting. The
+  queries of a `Service` wait only for the verdict. A persistent state that differs from the
+  majority also counts as damaged.
 - A lack of disk space makes only `may_lead` False.
 - An interrupted `apply` or `restore` makes `check_intact` raise, and `may_checkpoint` False.
 

@@ -17,11 +17,12 @@ cluster is idle or needs node 2 for its quorum.
 
 Invariants:
 
-- A paused follower has at most 16 steps in flight, and at most `max_inflight_msgs` appends. Further
-  steps wait for its acknowledgements, also in an idle cluster.
+- No step raises the appends in flight beyond 16 steps, or beyond `max_inflight_msgs`. Further
+  steps wait for the follower's acknowledgements, also in an idle cluster.
 - The normal limit returns when all committed entries were sent to the follower, when it is no
   longer a member, or when this node no longer leads.
-- Heartbeats, snapshots, and the appends that probe a follower's log are not delayed.
+- Heartbeats and the appends that probe a follower's log are not delayed. If the next entries were
+  compacted during a pause, the next step starts the snapshot.
 """
 
 from __future__ import annotations

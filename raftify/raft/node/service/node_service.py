@@ -5,7 +5,7 @@ node. The requests are proposals, queries, calls of the program's `Service`, cha
 membership and of the leader, discovery, snapshots, backups, log compaction, and reports.
 
 The class has little logic, and passes most calls to the part of the node that implements them. It
-does not check the roles of callers, and it forwards no request: `LeaderClient` does that. So a
+does not check the permissions of callers. It forwards no request: `LeaderClient` does that. So a
 request for the leader fails with NotLeader on another node. Each change of the core is queued for
 the task of `RaftLoop`. A snapshot that `make_snapshot` has requested continues after the caller's
 timeout.
@@ -22,8 +22,8 @@ the same data as the one that the state machine is running stay, too, because th
 next leader.
 
 While this node's state is wrong, each tick fails the waiting `local` and `stale` queries with
-PeerUnreachable, because the repair can take long and other members can answer. The reads of the
-node's own program do not pass this class, and wait for the repair.
+PeerUnreachable, because the repair can take long and other members can answer. The queries of the
+node's own program use other batchers, and wait for the repair.
 """
 
 from __future__ import annotations
