@@ -6,9 +6,10 @@ The class checks and encodes the call of a method, sends it through a `Raft` or 
 - `call` sends a command as a request of a `Session`. If the outcome is unknown, as after a failure
   of the leader, the session repeats the request, until the timeout or until three attempts have had
   an unknown outcome. The command takes effect at most once.
-- `read` sends a method with @query as a query. A node reads its own state, and a client normally
-  reads on the leader. If that leader's release cannot read the data, the client repeats the query
-  for a short time. Only a node can also read with a function such as a lambda.
+- `read` sends a method with @query as a query, which is linearizable unless `stale` is set. A node
+  reads its own state, and a client normally reads on the leader. If that leader's release cannot
+  read the data, the client repeats the query for a short time. Only a node can also read with a
+  function such as a lambda.
 - `watch` asks for the current revision, unless the caller gives one, and follows the later changes.
   A client gets them as a stream from a member.
 

@@ -2,7 +2,7 @@
 
 This module only creates and closes the connection, a `RaftServiceClient`. `call`, `read`, `watch`
 and `with_options` are inherited from `StateCaller` (`caller.py`). The client uses the class to
-encode arguments and to decode results. The commands and queries run on the members.
+encode arguments and to decode results. A command runs on the leader, and a query on one member.
 """
 
 from __future__ import annotations

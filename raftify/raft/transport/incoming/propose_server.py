@@ -22,9 +22,9 @@ large for a message becomes OutcomeUnknown.
 A client also has a share of the node's budget of bytes (`budget/accounts.py`) and of its time
 (`budget/slices.py`). Reading pauses while the client holds a quarter of the budget. If the client
 has used up its share, the items of a part fail with Overloaded, unless the part has at most 16
-items and 16 KiB. A large result (over 1 KiB more than its item) then becomes OutcomeUnknown.
-Above three quarters of the budget, the whole stream ends with Overloaded. For a forwarding member,
-only the rule for large results applies.
+items and 16 KiB. While the share is used up, a result that exceeds the size of its item by over
+1 KiB becomes OutcomeUnknown. If the client holds over three quarters of the budget, the whole
+stream ends with Overloaded. Of these rules, only the one for results applies to a member.
 
 Invariants:
 

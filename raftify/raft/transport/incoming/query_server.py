@@ -7,9 +7,10 @@ that wants this, and otherwise answers only if it leads.
 
 The difference from proposals is memory. A small query can have a large result, whose size is known
 only when the result exists. So each read of a client first reserves bytes in the node's budget
-(`budget/accounts.py`), as a unary query does. Reads that a member forwards need no reservation. The
-reads that get their reservation together form a group. They start together, so they can share one
-confirmation of the leader.
+(`budget/accounts.py`), as a unary query does. Reads that arrive from another member need no
+reservation. The reads that get their reservation together form a group. They start together, so
+they can share one confirmation of the leader. A follower forwards at most 32 reads of a client at a
+time.
 
 For example, a new client sends a batch of 500 queries. Its share of the default budget has room for
 8 results of the largest size, so a group of 8 starts. Their results are small, so the node lowers

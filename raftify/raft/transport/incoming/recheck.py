@@ -7,9 +7,8 @@ calls with equal credentials form a group, and one check decides for the whole g
 
 `RaftServicer` (`server.py`) supplies the check, and uses the rechecker only with TLS. It runs the
 streams and all calls of a `GrpcRouter` inside `until_refused`, but not the unary RPCs of
-raft_service.proto. The check fails for a revoked certificate and for a machine that is blocked and
-no member, according to this node's membership. A call of a router must also keep a role that may
-read.
+raft_service.proto. The check fails for a revoked certificate, and for a blocked machine that is not
+in this node's membership. For a call of a router, it also fails if the caller may no longer read.
 
 For example, a client has 5,000 watches, and its certificate is revoked. The next check of one of
 these watches fails. The rechecker cancels the tasks of all 5,000, in steps of 50 for each iteration

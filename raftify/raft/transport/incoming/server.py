@@ -8,25 +8,26 @@ open. This module connects the checks with the three kinds of calls:
   and snapshots to `SnapshotReceiver`. Large batches are decoded on a thread.
 - Streams of clients and of forwarding members (ProposeStream, QueryStream). The caller needs the
   roles of Propose or Query, and the stream counts for the budget of clients (`budget/`). A
-  `ProposeSession` or a `QuerySession` serves it.
+  `ProposeSession` or a `QuerySession` serves it. If the caller is a node or has a member
+  certificate, its role is checked again for each batch.
 - Unary calls. `protocol/rpcs.py` has their handlers and roles. The method `admission` checks the
   caller before the request is read, and `_serve_unary` checks it again afterwards.
 
 The servicer also owns two `GrpcRouter`s: for the health checks, and for a program's gRPC methods.
-It decides whether a follower forwards a call to the leader. That is the default for clients, but a
-call of a node, or one with a member certificate, is not forwarded. `close` ends the streams of
-peers at once, and gives the unary RPCs time to finish. The streams of clients send only the results
-that they already have.
+The servicer decides whether a follower forwards a call to the leader. That is the default for
+clients, but a call of a node, or one with a member certificate, is not forwarded. `close` ends the
+streams of peers and the calls of the routers at once, and gives the unary RPCs time to finish. The
+streams of clients send only the results that they already have.
 
 For example, node 2 opens Messages to node 1, and is removed from the cluster an hour later. Node 1
-repeats the check of the handshake for each batch, so the first batch after the removal is on its
-disk ends the stream with NodeRemoved. With TLS, `CallRechecker` also ends idle streams whose
+repeats the check of the handshake for each batch. When node 1 has the removal on its disk, the next
+batch ends the stream with NodeRemoved. With TLS, `CallRechecker` also ends idle streams whose
 certificate is revoked.
 
 Invariants:
 
 - No Raft message reaches the node unless its sender and receiver match an accepted handshake.
-- The peer port refuses the calls of clients, except for GetPeers and Discover.
+- The peer port (`peer_address`) refuses the calls of clients, except for GetPeers and Discover.
 - A RaftifyError reaches the caller as a gRPC status with the typed error. Any other exception is
   logged, and the caller gets only the status INTERNAL.
 - After `close` has begun, new RPCs of raft_service.proto fail with NodeStopped.

@@ -16,7 +16,7 @@ calls `check_writer`, writes, and returns the encoded response.
 gives the running short calls `Config.request_timeout` to finish, and then cancels all calls. If the
 node stops earlier, all calls are cancelled at once. Refused and cancelled calls get the status
 UNAVAILABLE, and so do calls before `serve`. While `serve` runs, an unknown method gets
-UNIMPLEMENTED.
+UNIMPLEMENTED. A cancelled write may still take effect.
 
 Invariants:
 

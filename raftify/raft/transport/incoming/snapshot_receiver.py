@@ -7,11 +7,11 @@ snapshot.
 
 For example, the leader sends a snapshot at index 900. The first chunk has the message. The receiver
 checks its sender, compares the size with `Config.max_snapshot_bytes`, and asks the node for a
-`SnapshotSink`, which writes the file. It checks the offset and the checksum of each chunk, and
-writes the chunk on a thread. At the end, it compares the size and the checksum of the whole file,
-finishes the sink, and passes the message to the node. The receipt tells the leader that the file
-has arrived, not that the node has installed it. A snapshot can also have no file; then only its
-message arrives.
+`SnapshotSink`, which writes the file. On a thread, the receiver checks the offset and the checksum
+of each chunk, and passes the data to the sink. At the end, it compares the size and the checksum of
+the whole file, finishes the sink, and passes the message to the node. The receipt tells the leader
+that the file has arrived, not that the node has installed it. A snapshot can also have no file;
+then only its message arrives.
 
 Invariants:
 

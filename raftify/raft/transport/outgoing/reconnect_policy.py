@@ -6,8 +6,9 @@ I/O and without a clock, so that `PeerStream` and the simulation run the same co
 passes each failure with the current time, and carries out the `Reaction` that it gets back.
 
 Example: node 2 stops at 10.0 s. The stream to node 2 calls `on_connection_lost`, logs one line,
-and tries again after at most 0.2 s, then 0.4 s, and from then on 0.5 s. Until 11.0 s the queue
-keeps its messages, because node 2 may only be restarting. Each later failure clears the queue.
+and tries again after a random pause. The upper limit of the pause is 0.2 s, then 0.4 s, and from
+then on 0.5 s. Until 11.0 s the queue keeps its messages, because node 2 may only be restarting.
+Each later failure clears the queue. When node 2 accepts a stream, the limit returns to 0.2 s.
 
 A rejection of the handshake (PeerRejected) or a TLS failure usually needs an operator. It clears
 the queue at once, and the next attempt follows after about one second. PermissionDenied is

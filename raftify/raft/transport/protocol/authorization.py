@@ -4,8 +4,8 @@ There are two steps, so that a node does not read the request of a caller withou
 `authorize` needs only the metadata and the certificate. If the call names a cluster or a node, it
 checks that these are the right ones. It asks the node for the caller's role, and compares that with
 `Rpc.roles`. `check_request` then checks the rights that depend on the contents of the request. The
-streams of Raft messages and snapshots do not come here; `PeerService.check_handshake` checks their
-senders.
+streams of Raft messages and snapshots use only `certified_handshake` of this module. Then
+`PeerService.check_handshake` checks their senders.
 
 For example, a new machine with a member certificate calls ChangeConfig. Its role is "non-member",
 which this RPC allows, so `authorize` passes. `check_request` then refuses each change other than
@@ -14,7 +14,8 @@ the addition of that machine.
 The module also decides in whose name a request runs. A proposal can begin with a session header
 (`raft/sessions.py`), which names the caller that owns the session. Unless the caller is a member,
 `check_request` overwrites that owner with the verified caller, so it changes the request. The
-stream of proposals uses `owner_for` and `caller_of` for the same purpose.
+stream of proposals does the same with `owner_for`. It uses `caller_of` to find the caller of a
+request for a `Service`.
 
 Invariants:
 

@@ -7,11 +7,11 @@ refuses a response that is too large for a message. The default timeout applies 
 sets no time limit. `authorization.py` checks the roles. The responses to GetPeers and to membership
 changes omit the secret store ids.
 
-For example, a client sends TransferLeader to a follower, with 5 s left until its deadline. The RPC
-has `for_leader`, so the follower runs the handler with a connection to the leader as its `NodeApi`.
-The timeout is 4.9 s, so that the node's error reaches the client before the deadline. A stale or
-local query is not forwarded, and neither is a call for which the server passes no `LeaderApi`, such
-as a call of another member.
+For example, a client with the role of an administrator sends TransferLeader to a follower, with 5 s
+left until its deadline. The RPC has `for_leader`, so the follower runs the handler with a
+connection to the leader as its `NodeApi`. The timeout is 4.9 s, so that the node's error reaches
+the client before the deadline. A stale or local query is not forwarded, and neither is a call for
+which the server passes no `LeaderApi`, such as a call of another member.
 
 `RaftServicer` serves all `RPCS`, and `RpcClient` (remote_node.py) calls them. To add an RPC:
 
