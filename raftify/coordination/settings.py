@@ -37,7 +37,7 @@ class SettingsService:
             # that it cannot decode.
             protocol.decode_request(data, protocol.SETTINGS)
         except RejectEntry:
-            raise UnsupportedCommand(_OTHER_PROGRAM).with_reason(
+            raise UnsupportedCommand(_OTHER_PROGRAM)._with_reason(
                 ErrorReason.COORDINATION_SERVICE
             ) from None
         if not caller.is_administrator:

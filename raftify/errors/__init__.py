@@ -79,11 +79,8 @@ class RaftifyError(Exception):
     # The cause, if code of raftify reacts to it; see `raftify.errors.reasons`.
     reason: ErrorReason | None = None
 
-    def with_reason(self, reason: ErrorReason | None) -> Self:
-        """Set `reason`, and return this error. For raftify itself.
-
-        :meta private:
-        """
+    def _with_reason(self, reason: ErrorReason | None) -> Self:
+        """Set `reason`, and return this error."""
         if reason is not None:
             self.reason = reason
         return self

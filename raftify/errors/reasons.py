@@ -3,7 +3,7 @@
 A message is for people, and any release can change it. So code never compares or searches a
 message. Code that reacts to one cause checks the class of the error, or its `reason`::
 
-    raise OutcomeUnknown("...").with_reason(ErrorReason.RESULT_DROPPED)
+    raise OutcomeUnknown("...")._with_reason(ErrorReason.RESULT_DROPPED)
 
     if error.reason is ErrorReason.RESULT_DROPPED: ...
 

@@ -38,7 +38,7 @@ def result_dropped() -> OutcomeUnknown:
     copy of a request that its caller has given up also gets this error, but no caller reads it.
     """
     message = "the request has run, but its response was lost, and its result is no longer stored"
-    return OutcomeUnknown(message).with_reason(ErrorReason.RESULT_DROPPED)
+    return OutcomeUnknown(message)._with_reason(ErrorReason.RESULT_DROPPED)
 
 
 def too_many_sessions() -> Overloaded:

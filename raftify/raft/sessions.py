@@ -136,7 +136,7 @@ class Rejection(bytes):
     def error(self) -> RaftifyError:
         head, _, message = self.decode().partition(": ")
         name, _, code = head.partition("/")
-        return _ERRORS[name](message).with_reason(decode_reason(code))
+        return _ERRORS[name](message)._with_reason(decode_reason(code))
 
 
 _INVALID: Final = Rejection.of(

@@ -181,7 +181,7 @@ def decode_request(data: bytes, methods: Mapping[bytes, StoreMethod]) -> tuple[s
         raise errors.RejectEntry(
             f"version {VERSION} of the coordination service has no request {key[:60]!r}: check the "
             "addresses, and upgrade the members before their clients"
-        ).with_reason(ErrorReason.COORDINATION_SERVICE)
+        )._with_reason(ErrorReason.COORDINATION_SERVICE)
     if (arguments := method.decode_arguments(encoded)) is None:
         raise errors.RejectEntry(
             f"the arguments of {method.name} are invalid, too deep or too many"

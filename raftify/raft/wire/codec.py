@@ -406,7 +406,7 @@ def error_from_wire(wire: pb.Error) -> RaftifyError:
         error.acked_by_quorum = wire.acked_by_quorum
     if isinstance(error, PeerRejected) and wire.proof:
         error.proof = wire.proof
-    return error.with_reason(decode_reason(wire.reason))
+    return error._with_reason(decode_reason(wire.reason))
 
 
 def encode_error(error: BaseException) -> bytes:

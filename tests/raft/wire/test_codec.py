@@ -263,7 +263,7 @@ class TestErrors:
     @pytest.mark.parametrize("reason", ErrorReason)
     def test_each_class_keeps_its_reason(self, reason: ErrorReason) -> None:
         for kind in ERROR_CLASSES:
-            error = copy.copy(kind("why").with_reason(reason))
+            error = copy.copy(kind("why")._with_reason(reason))
             assert codec.decode_error(codec.encode_error(error)).reason is reason
 
     def test_an_unknown_reason_is_left_out(self) -> None:

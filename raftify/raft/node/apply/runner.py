@@ -617,7 +617,7 @@ class StateMachineRunner:
             return QueryFailed(f"{name} returned {type(result).__name__}, not bytes")
         failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
         failure.__cause__ = result
-        return failure.with_reason(decode_reason(encode_reason(result)))
+        return failure._with_reason(decode_reason(encode_reason(result)))
 
     async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: bytes) -> T:
         """Call `method` on the thread, and hold the lock until it has returned.

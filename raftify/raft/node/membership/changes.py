@@ -162,7 +162,7 @@ class MembershipService:
             is_temporary = is_retryable(error) or isinstance(error, Overloaded)
             raise OutcomeUnknown(
                 f"the new members were added, but the rest of the change was rejected: {error}"
-            ).with_reason(ErrorReason.CHANGE_INTERRUPTED if is_temporary else None) from error
+            )._with_reason(ErrorReason.CHANGE_INTERRUPTED if is_temporary else None) from error
 
     async def _wait_for_promotion(self, ids: Sequence[int], timeout: float) -> None:
         """Wait until `JoiningMembers` has promoted the learners `ids`."""

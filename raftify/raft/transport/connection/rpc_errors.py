@@ -381,7 +381,7 @@ def _closed_in_handshake(where: str, tls: TlsConfig, details: str) -> PeerUnreac
     return PeerUnreachable(
         f"cannot connect to {where}: it closed the connection during the TLS handshake; "
         f"{_certificate_hint(tls)} ({details})"
-    ).with_reason(ErrorReason.CLOSED_IN_TLS_HANDSHAKE)
+    )._with_reason(ErrorReason.CLOSED_IN_TLS_HANDSHAKE)
 
 
 def was_closed(details: str) -> bool:
