@@ -72,7 +72,7 @@ fix: $(DEV) ## format the code, and fix linter errors where possible
 SIM_full := tests.robustness.simulation \
   $(if $(SEED),--seed $(SEED) --trace sim-results/$(SEED).txt --drawing sim-results/$(SEED).html,--seeds $(SEEDS))
 SIM_focused := tests.robustness.simulation.focused.run --seeds $(SEEDS)
-SIM_core := tests.robustness.simulation.core_run --seeds $(SEEDS)
+SIM_core := tests.robustness.simulation.core.core_run --seeds $(SEEDS)
 SIM_start := tests.raft.node.start.lifecycle_run --seeds $(SEEDS)
 SIM_objects := tests.robustness.simulation.objects.cluster_run \
   $(if $(SEED),--seed $(SEED) --trace sim-results/objects-$(SEED).txt,--seeds $(SEEDS))

@@ -19,7 +19,7 @@ _FAULTS = ROOT / "scripts/mutation/faults"
 RUNS = {
     "full": "tests.robustness.simulation.__main__",
     "focused": "tests.robustness.simulation.focused.run",
-    "core": "tests.robustness.simulation.core_run",
+    "core": "tests.robustness.simulation.core.core_run",
     "start": "tests.raft.node.start.lifecycle_run",
     "objects": "tests.robustness.simulation.objects.cluster_run",
     "coordination": "tests.coordination.fault_run",

@@ -48,7 +48,7 @@ from raftify.testing.invariants.durability import (
     SnapshotHasDurableMembership,
 )
 from raftify.testing.simulation.trace import Trace
-from tests.robustness.simulation.core_log import DurableLog, StoredLog
+from tests.robustness.simulation.core.core_log import DurableLog, StoredLog
 
 #: Number of random events, and of rounds in which the cluster must recover after them.
 _EVENTS, _MAX_ROUNDS = 4000, 3000
@@ -570,4 +570,4 @@ def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
 
 
 if __name__ == "__main__":
-    sys.exit(main(run=run_seed, program="python -m tests.robustness.simulation.core_run"))
+    sys.exit(main(run=run_seed, program="python -m tests.robustness.simulation.core.core_run"))
