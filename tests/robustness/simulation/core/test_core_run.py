@@ -12,7 +12,7 @@ import pytest
 
 from raftify.core.config import RaftConfig
 from raftify.core.raw_node import RawNode
-from tests.robustness.simulation import core_run
+from tests.robustness.simulation.core import core_run
 from tests.robustness.simulation.core.core_run import run_seed
 
 pytestmark = pytest.mark.randomized
