@@ -15,9 +15,14 @@ is copied in several entries before it. If a switch is not allowed, the leader t
 or refuses the commands with the reason.
 
 Reads do not wait for the switch. `ShapeView` shows them the stored dicts as the tables of the new
-class. Followers, too, report a conflict between their class and the stored shape in the status, and
-a key of a dict that its future table would refuse. `ShapeSwitch` also answers `raftify-cli
-accept-shape`.
+class.
+
+Each member, also a follower, reports two problems in its status. The first is a conflict between
+its class and the stored shape. The second is a key in a stored dict that prevents the conversion of
+the dict to a table. `ShapeSwitch` also answers `raftify-cli accept-shape`.
+
+The *name* of a shape is a hash of its fields, types and version. The *fingerprint* is the name plus
+a hash of the defaults in the records' classes. Each member reports its fingerprint to the leader.
 
 Invariants:
 
@@ -97,9 +102,10 @@ def accept_request(name: str, *, is_confirmed: bool) -> bytes:
 def shape_changes(definition: Definition, view: Reader) -> Changes | None:
     """Return the next transaction towards the shape of `definition`, or None if it is stored.
 
-    A large dict needs several transactions to become a table. The first ones only add records of
-    the table, which the old release ignores. The last one deletes the dict and stores the shape. So
-    the old release can still return between them.
+    A large dict needs several transactions to become a table. The first ones change only records
+    of the table, which the old release ignores. They add the missing records. If the dict has
+    changed since an earlier transaction, they also rewrite or delete records. The last transaction
+    deletes the dict and stores the shape. So the old release can still return before the last one.
 
     Raises:
         MalformedMessage: a dict has a key that its table does not accept.
@@ -219,7 +225,9 @@ class ShapeView:
         return _Stored(shape, definition.shape.obstacles(shape), _former_dicts(definition, shape))
 
     def readable(self, reader: Reader, shape: bytes | None) -> Reader:
-        """Return the records as they would be after a switch from the stored `shape`.
+        """Return a reader that shows the dicts of the stored `shape` as the tables of the class.
+
+        Only dicts that the class declares as tables are converted. Other records are not changed.
 
         Raises:
             ShapeMismatch: the class would misread them.
@@ -325,7 +333,8 @@ class ShapeSwitch:
                 conf = self._raft.metrics().membership.conf_state
                 # A joint configuration has two groups of voters, and needs a majority of each.
                 groups = [group for group in (conf.voters, conf.voters_outgoing) if group]
-                # The version of a member is the `fingerprint` of its shape, or b"" while unknown.
+                # `versions` returns the `program_version` of each member. It is the fingerprint of
+                # the member's shape (not `Shape.version`), or b"" until the member has reported it.
                 reported = leadership.versions()
                 versions = {i: reported[i] for group in groups for i in group if i in reported}
                 self._refusal = ""
@@ -348,11 +357,15 @@ class ShapeSwitch:
             self._refusal = ""
 
     def _able_members(self, stored: Shape, versions: dict[int, bytes]) -> list[int]:
-        """Return the voters that have reported the stored shape, preferably with its defaults."""
+        """Return the voters that have reported the stored shape.
+
+        Voters with the stored fingerprint are preferred, because their defaults are equal, too. A
+        voter with only the stored name has the same fields, types and version, but other defaults.
+        """
         exact = [i for i, version in versions.items() if version == stored.fingerprint]
-        # If this leader has the stored name, only its defaults keep it from executing. Another
-        # voter with this name and other defaults could have the same problem, and the two would
-        # transfer the leadership back and forth.
+        # If this leader's shape has the stored name, only its defaults keep it from executing.
+        # Another voter with this name and other defaults could have the same problem. The two
+        # voters would then transfer the leadership back and forth.
         if exact or stored.name == self._shape.name:
             return exact
         return [i for i, version in versions.items() if name_of(version) == stored.name]
@@ -366,12 +379,15 @@ class ShapeSwitch:
     ) -> bool:
         """Transfer the leadership to a voter that may be able to execute or to switch.
 
-        Only that voter can compare its class with the stored shape. A candidate has another
-        fingerprint than this leader. It has the name of the stored shape, or a shape that a
-        majority has. If this leader cannot decode the stored shape, each other release is a
-        candidate.
+        Only that voter can compare its class with the stored shape. A voter qualifies only if its
+        fingerprint differs from this leader's, so its fields, types, version or defaults differ.
+        One of these conditions must also be true:
 
-        Return False if there is no candidate, or if the last transfer was too recent. The callers
+        - Its shape has the stored name, so it differs from the stored shape at most in defaults.
+        - A majority has a shape with the same name as its shape, so it may be able to switch.
+        - This leader cannot decode the stored shape.
+
+        Return False if no voter qualifies, or if the last transfer was too recent. The callers
         then get the refusal, instead of waiting while the leadership moves in a circle.
         """
         names = {i: name_of(version) for i, version in versions.items()}

@@ -7,14 +7,16 @@ the type hint raises TypeError.
 
 For example, a command runs `self.accounts["a"].balance += 1`. The table decodes the record, and
 keeps the object in `_values` and the stored bytes in `_old`. It does not notice the change. At the
-end, `_collect` encodes each kept object, and reports those whose bytes differ. A read keeps no
-loaded objects, and neither does a table of immutable values. Assigned values are always kept. The
-number and the size of the kept records are limited (`context.py`).
+end, `_collect` encodes each kept object, and reports those whose bytes differ. A read-only
+transaction keeps no loaded objects, and neither does a table of immutable values. Assigned values
+are always kept. The number and the size of the kept records are limited (`context.py`).
 
 A scan must also show the keys that this transaction has inserted, and omit the deleted ones. For
-that, the table has a private `Overlay`, which knows only which keys exist. `delete_range` and
-`clear` are stored as one range. The number of records is a separate record, so `len` needs no scan.
-To keep that number right, `delete_range` with a bound reads its records.
+that, the table has a private `Overlay`. It hides the deleted keys, and has an empty value for each
+inserted key. For all other keys, it returns the stored bytes.
+
+`delete_range` and `clear` are stored as one range. The number of records is a separate record, so
+`len` needs no scan. To keep that number right, `delete_range` with a bound reads its records.
 
 Invariants:
 
@@ -245,13 +247,15 @@ class Table(MutableMapping[K, V]):
     def delete_range(self, start: K | None = None, stop: K | None = None) -> int:
         """Delete the records with `start <= key < stop`, and return their number.
 
-        It is one change in the log for any number of records, but it reads them to count them.
+        It is one change in the log for any number of records. With `start` or `stop`, it reads the
+        records to count them. Without a bound, it reads none of them.
         """
         low, high = self._bounds(start, stop)
         self._scope.touch(0)
         if start is None and stop is None:
             count = len(self)
-            # `_values` can have deletions although the table is empty. The range must replace them.
+            # The table can be empty because this transaction has deleted each key. These deletions
+            # are in `_values`, which is cleared below. So the range must delete the stored records.
             has_effect = bool(count or self._values)
             # The records are not read, but each one has at least the prefix of the table.
             self._freed = self._length * len(low)

@@ -96,7 +96,9 @@ class Head(Struct, array_like=True, frozen=True):
         elapsed: the seconds that leaders have measured.
         cluster_uid: of the cluster that has written the entry. After a recovery or a restore, it
             differs from that of the running cluster until the leader's first entry.
-        recoveries: the number of recoveries and restores that `revision` includes.
+        recoveries: the number of recoveries and restores that the store has counted. Each adds
+            `RECOVERY_STEP` (10**9) to `revision`, so that the revisions of lost transactions are
+            not used again.
     """
 
     id: EntryId = (0, 0)
@@ -116,7 +118,12 @@ class Changes(Struct, array_like=True, gc=False):
 
 
 class LoggedTransaction(Struct, array_like=True, gc=False):
-    """A transaction that has changed records. `command` is empty for one of the framework."""
+    """A transaction that has changed records.
+
+    Attributes:
+        command: the name of the command that has run. It is empty if raftify has made the changes
+            without a command, for example to store a new shape.
+    """
 
     revision: int
     command: str

@@ -11,14 +11,19 @@ has applied entry 7. It then passes the queries to one function that answers the
 read that arrives during the round opens the next batch, because a write at index 8 may be
 acknowledged by then. That batch collects reads until the round has ended, but for at most 10 ms.
 
-A read without a query returns the index when this node has applied it. `read_index` also waits
-until a wrong or damaged state is repaired. A batcher for stale reads requests no index, and answers
-from the current state. `read` is for a caller that has a task, and `start` returns a future.
+A read without a query returns the index when this node has applied it. The method
+`ReadBatcher.read_index` makes such a read, and then also waits while the state is wrong or damaged.
+A state is *wrong* if its digest differs from that of the leader or the majority. It is *damaged* if
+the files of a persistent state machine must be built again (`condition.py`).
+
+A batcher for stale reads requests no index, and answers from the current state. `read` is for a
+caller that has a task, and `start` returns a future.
 
 A node has two batchers for its program: for linearizable and for stale reads. `NodeService` has
 three more for clients: for reads on the leader, linearizable reads on any member, and stale reads.
-It calls their `fail_waiting` if this node no longer leads or its state is wrong, so that the
-clients can ask another member.
+If this node does not lead, `NodeService` calls `fail_waiting` of the batcher for reads on the
+leader. If the state is wrong, it calls `fail_waiting` of its other two batchers. The clients can
+then ask another member.
 
 Invariants:
 

@@ -8,8 +8,9 @@ before it appends them. Other entries are not changed. A stamp has two times:
 - The monotonic time since this leader's previous stamp, or since its election. The `SessionTable`
   of each member adds these values up to the *elapsed time*, with which sessions and leases expire.
 
-A stamp also has a checksum of the cluster's UID. And it marks an entry that the leader's own
-program has proposed for a given term, so that `apply` can tell it from the entry of a client.
+A stamp also has a checksum of the cluster's UID. And it has a flag that is set if the proposal
+names a term, as in `Raft.propose(data, term=4)`. Only the leader's own program can name a term. So
+the flag lets `apply` tell such an entry from the entry of a client.
 
 Example: node 1 stamps a batch at second 100, and fails. Node 2 is elected at second 103, and stamps
 a batch at second 104. The elapsed time advances by 1 s, whatever the wall clocks show.
@@ -20,8 +21,8 @@ advances the clocks. Otherwise the sessions of an idle cluster would never expir
 Invariants:
 
 - The elapsed time does not advance without a leader, and no interval counts twice.
-- Of the entries that are appended together, only the first one with a session header has the times
-  and the checksum.
+- Of the entries that are appended together, only the first one with a complete session header has
+  the times and the checksum.
 - A stamp that a caller has written itself is overwritten. So a client can neither set the time, nor
   mark its entry as one that the leader's program has proposed.
 """
@@ -50,7 +51,8 @@ _EMPTY_STAMP: Final = STAMP.pack(SESSION_PREFIX, 0, 0, 0, 0)
 def clock_entry_of(cluster_uid: str) -> bytes:
     """Return a clock entry with the stamp of this cluster and the earliest possible time.
 
-    It advances no clock. A restore appends it, so that the state machine sees the cluster's UID.
+    It advances no clock. A restore appends it, so that the state machine sees the checksum of the
+    cluster's UID. The stamp does not contain the UID itself.
     """
     stamp = STAMP.pack(SESSION_PREFIX, 0, 1, 0, zlib.crc32(cluster_uid.encode()))
     return stamp + CLOCK_ENTRY[STAMP.size :]

@@ -5,15 +5,17 @@ election timeout is 1 s, and that a flush takes 2 s on all members. The leader w
 heartbeat responses in time, and step down. Each election would time out before its votes are
 written. This module has one remedy for each problem.
 
-Early messages: when a write has run for longer than a tick, a node sends copies of its heartbeat
-responses at once. The copies confirm only the term, and the originals follow after the write.
-During such a write, pre-votes and their responses do not wait either, because they promise nothing.
+Early messages: a new Ready can come when a write has already run for longer than a tick. The node
+then sends copies of the heartbeat responses of that Ready at once. Responses that were already
+waiting are not copied. The copies confirm only the term, and the originals follow after the write.
+The pre-votes and pre-vote responses of that Ready do not wait either, because they promise nothing.
 
 Slower election timer: in a term whose leader is not known yet, the timer stops while this node
 writes its term or vote. After its vote, the node skips ticks, so that the timeout grows by about
 two flushes. In the example it skips four ticks for each one that counts. The duration of a flush is
-that of its own vote, or that of the fastest quorum in the health probes if that is longer. It
-counts as at most `Config.disk_stall_timeout`. A pre-candidate skips no ticks.
+that of its own vote, or that of the fastest quorum in the health probes if that is longer. This
+quorum includes the former leader only if the other members are no quorum. The duration counts as at
+most `Config.disk_stall_timeout`. A pre-candidate skips no ticks.
 
 Invariants:
 
@@ -71,9 +73,10 @@ class SlowDisks:
         """Send the messages that confirm only the term, which is durable. Modifies `messages`.
 
         Copies of heartbeat responses are sufficient for the quorum check and for reads (thesis
-        section 6.4). The copies have no commit index (see `cap_reported_commit`). They ask for no
-        appends, which would fill the memory while the disk is busy. The originals follow after the
-        write.
+        section 6.4). A copy has no commit index, because the leader would assume that the
+        membership up to that index is durable here (see `cap_reported_commit`). A copy also sets
+        `pause_appends`, so that the leader sends no entries in reply. These entries would fill the
+        memory while the disk is busy. The original responses follow after the write.
 
         A pre-vote promises nothing. If pre-votes waited for the write, several nodes would win
         their pre-votes at the same time, and split the real votes.
@@ -122,7 +125,8 @@ class SlowDisks:
     def _flush_of_quorum(self) -> float:
         """Return the seconds in which the fastest quorum flushes; 0 if no quorum sends probes.
 
-        The former leader counts last, because it has probably failed after its last probe.
+        The quorum includes the former leader only if the other members are no quorum. That leader
+        has probably failed after its last probe.
         """
         times = {i: health.disk_seconds or 0 for i, health in self._context.health.members.items()}
         quorum = []

@@ -17,12 +17,16 @@ both numbers in it (`echo` and `held`). Node 1 receives that probe at 10.602, so
 A link has an *outage* if a probe of the other member is lost, or if no answer arrives for 2.5
 rounds. When the next answer arrives, the outage is recorded as two round trips of at least a whole
 round. A link reports the fourth longest of its last ten round trips as its *slow round trip*. So
-repeated outages make a link look slow, but a single short one does not. While a member's probes
-arrive but answer no recent probe, each round adds a round trip of a whole round.
+repeated outages make a link look slow, but a single short one does not.
+
+A link can also fail in one direction: the probes of node 2 still arrive, but those of node 1 are
+lost. Node 1 then gets no answers, and cannot measure a round trip. After 2.5 rounds without an
+answer, node 1 records one round trip of a whole round in each round. So the link looks slow.
 
 Invariants:
 
-- The round trip uses only differences of one clock, so the members need no synchronized clocks.
+- A round trip is a duration on this node's clock, minus `held`, a duration on the other member's
+  clock. It never compares the times of the two clocks, so they need not be synchronized.
 - After a pause of this process for more than a round, the node forgets its links, because they were
   not the cause.
 - While the node applies more than 4 MiB in a second, probes can wait behind entries. A link that
@@ -123,7 +127,8 @@ class HealthProbes:
         self._applied_bytes = applied_bytes
         self._cpu_clock = cpu_clock
         self._can_serve = can_serve
-        #: The commit index at the end of the last round.
+        #: The commit index at the end of the last round. `MemberHealth.can_lead` is True only if
+        #: this node has applied that index one round later.
         self._committed = 0
         self._tick_interval = context.config.tick_interval
         self._interval = context.config.election_timeout
@@ -143,7 +148,8 @@ class HealthProbes:
         self._rounds: deque[tuple[float, bool]] = deque(maxlen=_LOOP_ROUNDS)
         #: The sum of the delays of the ticks in this round, in seconds.
         self._delays = 0.0
-        #: The commit index at the start of this round.
+        #: The commit index at the start of this round. It gives the number of entries that were
+        #: committed in the round, for `MemberHealth.is_busy`.
         self._index = 0
         #: The last round has exceeded `_BULK_RATE`.
         self._is_bulk = False

@@ -4,7 +4,8 @@ The module has three parts:
 
 - `node_report` copies values from the parts of the node, and `last_entries` reads the last five
   entries of the log, which the DebugNode RPC omits. A report contains none of the secret store ids.
-  For that reason, only entries for the state machine have their data, if it is at most 4 KiB.
+  For that reason, only entries for the state machine have their data. Data of more than 4 KiB is
+  omitted, too, so that the report stays small.
 - `with_decoded` converts these log entries to text, with a decoder of the user's program. An
   exception of the decoder becomes a part of the result.
 - `NodeTimeline` remembers the last 20 events: elections whose winner this node has seen, and

@@ -3,21 +3,26 @@
 An address does not identify a node. After a mistake in a configuration, or a reused IP address, a
 call can reach another node or another cluster. A Raft message from there could depose a leader or
 overwrite a log. So a node that sends Raft messages or a snapshot begins with a `Handshake`: the
-cluster, the ids of both ends, the caller's feature levels, and two proofs. A member that forwards a
-call sends most of these fields, too. A client sends only the fields that it knows, and the receiver
-checks only those.
+cluster, the ids of both ends, two proofs, and the caller's feature levels, address and program
+version. A member that forwards a call omits only the address and the program version. A client
+sends only the fields that it knows, and the receiver checks only those.
 
-Each of the two proofs is an HMAC whose key is a store id, which only the members know. For example,
-node 2 calls node 1. `sender_proof` uses the store id of node 2, and node 1 compares it with its
-membership. If node 2 has just joined, node 1 may not know that store id yet. So node 2 also sends
-`receiver_proof`, which uses the store id of node 1. Each proof covers both node ids, so node 1
-cannot use it at node 3. A third proof, `rejection_proof`, shows that a rejection comes from a
-member.
+A *store id* is a random secret that is created with the data directory of a node. The membership
+contains the store ids, so only the members know them. Each of the two proofs is an HMAC whose key
+is a store id. For example, node 2 calls node 1. `sender_proof` uses the store id of node 2, and
+node 1 compares it with its membership. If node 2 has just joined, node 1 may not know that store id
+yet. So node 2 also sends `receiver_proof`, which uses the store id of node 1. A third proof,
+`rejection_proof`, shows that a rejection comes from a member.
+
+`sender_proof` and `receiver_proof` cover both node ids. So a non-member that has seen a proof for
+node 1 cannot replay it at node 3. The proofs do not protect against a member, because a member
+knows the store ids and can compute each proof.
 
 This module writes and reads the metadata, computes the proofs, and checks the feature levels and
-the target of a client's call. `node/service/authentication.py` decides whether to believe the
-proofs. The metadata also says whether a call may be forwarded to the leader (`wants_forwarding`),
-and how large a message may be (`negotiated_message_bytes`).
+the target of a client's call. `node/service/peer_service.py` checks the cluster and the target node
+in the handshake of a peer. `node/service/authentication.py` decides whether to believe the proofs.
+The metadata also says whether a call may be forwarded to the leader (`wants_forwarding`), and how
+large a message may be (`negotiated_message_bytes`).
 
 Invariants, after `check_messages` or `check_snapshot` has passed:
 
@@ -267,7 +272,8 @@ def check_caller(metadata: ReceivedMetadata, own: Handshake, *, joins: bool = Fa
 def handshake_of_call(metadata: ReceivedMetadata) -> Handshake | None:
     """Return the handshake of a caller that claims to be a member; None for other callers.
 
-    A joining node counts as another caller, because it does not name the receiver.
+    A caller claims to be a member if it sends both its node id and the id of the receiver. A
+    joining node does not send the id of the receiver, so the result for its calls is None.
 
     Raises:
         PeerRejected: see `read_handshake`.

@@ -7,8 +7,14 @@ caller is the name in a certificate, or without TLS a connection. All clients th
 secret are one caller. The *budget* is the limit for the bytes of all callers
 (`Config.max_client_bytes`, but at least four times `Config.max_grpc_message_bytes`).
 
-One rule shares calls and bytes: a caller has *room* for more only while it has less than remains
-free. So one caller gets about half, and a second caller half of the rest. A call passes up to three
+A caller gets more only while it has *room*. Each resource has a separate rule:
+
+- A new call: the caller must have fewer calls than remain free.
+- A message: the caller must hold fewer bytes than the budget minus the held bytes of all callers.
+- A reservation: the caller's reserved and held bytes together must be less than the budget minus
+  the reserved bytes of all callers.
+
+So one caller gets about half, and a second caller half of the rest. A call passes up to three
 checks:
 
 1. `ClientBudget.admit` counts the call, or refuses it. Each role and kind of call has a capacity.
@@ -27,8 +33,9 @@ does not know the sizes of this client yet, so each query reserves the largest s
 later reservations shrink, and more queries run at a time.
 
 `ClientCall` also applies the time slices of `slices.py`, reports to the watcher of `watcher.py`,
-and limits the running and the forwarded queries of a caller. With `reserve_large_response`, one
-response at a time can exceed `Config.max_grpc_message_bytes`; it is outside the budget.
+and limits the running queries of a caller. A second limit of 32 applies to its queries that may be
+forwarded, even if this node is the leader. With `reserve_large_response`, one response at a time
+can exceed `Config.max_grpc_message_bytes`; it is outside the budget.
 
 Invariants:
 
@@ -94,8 +101,10 @@ _RESERVATION_SECONDS: Final = 1.0
 _INTERVAL: Final = 0.1
 #: The number of concurrent writes on all streams of one caller; see `GrpcCall.writes`.
 _STREAM_WRITES: Final = 512
-#: The number of queries of one caller that a member forwards at a time. The leader does not know
-#: their caller, so it would build all their results at once.
+#: The limit for the concurrent queries of one caller that may be forwarded to the leader. The
+#: leader does not know the caller of a forwarded query, so it would build all results at once.
+#: Each unary query that allows forwarding counts, even if this node is the leader. The same is true
+#: for the reads of a stream that allows forwarding, except for stale and local reads.
 _RELAYED_QUERIES: Final = 32
 
 
@@ -498,9 +507,10 @@ class ClientCall:
         budget.large_call = self
 
     async def wait_to_relay(self) -> None:
-        """Wait until the current task may forward a query to the leader; see `_RELAYED_QUERIES`.
+        """Wait until the caller may start another query that allows forwarding.
 
-        The query counts until the task ends.
+        The limit is `_RELAYED_QUERIES`, also on the leader. The query counts until the current task
+        ends.
 
         Raises:
             Overloaded: the wait took `Config.proposal_timeout`.
