@@ -183,7 +183,7 @@ class HealthProbes:
         self._delays = 0.0
         self._cpu = cpu
         self._bytes = size
-        self._exchange(now)
+        self._exchange(now, seconds)
 
     def _check_pause(self, now: float) -> None:
         """Forget the links if this process has had no tick for a whole round.
@@ -195,8 +195,8 @@ class HealthProbes:
             self._links = {}
             self._context.activity.probing_since = None
 
-    def _exchange(self, now: float) -> None:
-        """End a round: compare the members, and send a probe to each of them."""
+    def _exchange(self, now: float, seconds: float) -> None:
+        """End a round of `seconds`: compare the members, and send a probe to each of them."""
         context, state = self._context, self._state
         known, own_id = state.membership, state.node_id
         self._links = {
@@ -209,8 +209,9 @@ class HealthProbes:
             if state.is_leader and (progress := context.raw.progress(i)) and progress.recent_active:
                 each.followed = now
             # The member's probes arrive, but they answer none of this node's recent probes. These
-            # are lost, or wait behind a packet that is too large for the link.
-            if each.round_trips and each.answered < oldest and now - each.received < self._interval:
+            # are lost, or wait behind a packet that is too large for the link. A round ends at a
+            # tick, so a probe from its beginning can be older than an election timeout.
+            if each.round_trips and each.answered < oldest and now - each.received <= seconds:
                 each.round_trips.append(self._interval)
         own = self._measure(now)
         self._number += 1

@@ -73,7 +73,7 @@ class Simulation:
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=str)
-@simulated(seed=1, machine=Numbers, raft_config=FEW_HEARTBEATS)
+@simulated(machine=Numbers, raft_config=FEW_HEARTBEATS)
 async def test_writes_stay_fast_and_status_names_the_fault(
     cluster: SimulatedCluster, fault: Fault
 ) -> None:
