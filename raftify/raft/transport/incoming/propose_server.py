@@ -289,7 +289,7 @@ class ProposeSession:
             elif (error := future.exception()) is not None:
                 result = error
             elif not isinstance(result := future.result(), bytes):
-                result = _not_bytes(result)
+                result = _not_bytes(result)  # type: ignore[unreachable]  # set by a `Service`
             elif len(result) > self._message_limit:
                 result = _too_large(result)
             elif len(result) <= _PENDING_BYTES + size:
