@@ -88,6 +88,16 @@ def test_stuck_in_its_report(value):
 def test_after(): pass
 """
 
+ONE_SLOW_TEST = """
+import time
+from tests.support.plugins import time_limit
+
+time_limit.EXIT_SECONDS = 0.5
+
+def test_slow(): time.sleep(3)
+def test_fast(): pass
+"""
+
 
 def run_pytest(folder: Path, tests: str, *options: str) -> str:
     """Run `tests` with the plugin, and return the output."""
@@ -123,3 +133,9 @@ def test_a_test_that_cannot_be_interrupted_ends_only_its_worker(tmp_path: Path) 
     assert " in test_stuck_in_c" in output
     assert "crashed while running 'test_limits.py::test_stuck_in_c'" in output
     assert "2 failed, 2 passed" in output
+
+
+def test_a_worker_may_wait_for_the_others(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, ONE_SLOW_TEST, "--timeout", "60", "-n2")
+    assert "2 passed" in output
+    assert "Timeout (" not in output

@@ -132,8 +132,14 @@ def pytest_collectstart(collector: pytest.Collector) -> None:
 
 
 def pytest_unconfigure(config: pytest.Config) -> None:
-    """Limit the exit of the interpreter, which waits for each thread that a test has left."""
-    _exit_after(config, EXIT_SECONDS)
+    """Limit the exit of the interpreter, which waits for each thread that a test has left.
+
+    A worker of xdist gets no limit. It waits for the other workers, and then xdist ends it.
+    """
+    if hasattr(config, "workerinput"):
+        faulthandler.cancel_dump_traceback_later()
+    else:
+        _exit_after(config, EXIT_SECONDS)
 
 
 def pytest_timeout_set_timer(item: pytest.Item, settings: Settings) -> bool | None:
