@@ -161,6 +161,7 @@ def add_secret_file(parser: argparse._ActionsContainer) -> None:
     """Add `--secret-file`. No option takes the secret itself, because `ps` would show it."""
     parser.add_argument(
         "--secret-file",
+        type=Path,
         metavar="FILE",
         help="file with the secret of the cluster (default: $RAFTIFY_SECRET, or the file "
         "$RAFTIFY_SECRET_FILE)",

@@ -31,6 +31,7 @@ from typing import Any, Final
 
 from raftify.cli.options import DEFAULT_PORT
 from raftify.errors import ConfigError
+from raftify.errors.arguments import user_path
 from raftify.errors.text import printable
 from raftify.raft.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
 from raftify.raft.config.protection import SECRET_VARIABLES
@@ -56,9 +57,13 @@ def _read_profile() -> dict[str, Any]:
         ConfigError: the file cannot be read, or has an unknown or invalid setting.
     """
     chosen = os.environ.get(PROFILE_VARIABLE)
-    path = _expand(
-        chosen or f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/{_DEFAULT_PROFILE}"
-    )
+    default = f"{os.environ.get('XDG_CONFIG_HOME') or '~/.config'}/{_DEFAULT_PROFILE}"
+    try:
+        path = user_path(PROFILE_VARIABLE, chosen or default, absolute=False)
+    except ConfigError:
+        if chosen:
+            raise
+        return {}  # for example, the user has no home directory
     if not chosen and not os.access(path, os.F_OK):
         return {}
     profile = read_toml(path)
@@ -67,11 +72,17 @@ def _read_profile() -> dict[str, Any]:
             raise ConfigError(f"{path}: unknown setting {key!r}: use {', '.join(_KEYS)}")
         if not isinstance(value, str) or not value:
             raise ConfigError(f"{path}: {key} must be a string that is not empty")
-    return profile | {key: path.parent / _expand(profile[key]) for key in _PATHS if key in profile}
+        if key in _PATHS:
+            profile[key] = path.parent / user_path(f"{path}: {key}", value, absolute=False)
+    return profile
 
 
-def _expand(path: str) -> Path:
-    return Path(os.path.expanduser(path))  # noqa: PTH111 - pathlib fails for a user without a home
+def _path_argument(text: str) -> Path:
+    """Convert a path for argparse. It stays relative, so that the output shows it as typed."""
+    try:
+        return user_path("the value", text, absolute=False)
+    except ConfigError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 class ProfileParser(argparse.ArgumentParser):
@@ -84,6 +95,8 @@ class ProfileParser(argparse.ArgumentParser):
 
     def __init__(self, **options: Any) -> None:
         super().__init__(allow_abbrev=False, **options)
+        # argparse now calls this function for each argument with `type=Path`.
+        self.register("type", Path, _path_argument)
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Insert the default address, parse `args`, and add the other defaults to the result."""

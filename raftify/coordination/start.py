@@ -23,7 +23,7 @@ from raftify.coordination.primitives.cluster import Cluster
 from raftify.coordination.primitives.remote_events import RemoteEvents
 from raftify.coordination.store.callers import MemberCaller, StoreCaller
 from raftify.coordination.store.watches import WatchHub
-from raftify.errors.arguments import seconds
+from raftify.errors.arguments import seconds, user_path
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config
 from raftify.raft.config.protection import (
@@ -132,8 +132,9 @@ def serve(
     config = with_environment(with_arguments(config, secret, insecure=insecure))
     if gateway is not None:
         check_protected(config, [Address.parse(gateway)])
+    path = user_path("data_dir", data_dir)
     member = EmbeddedMember(
-        address=address, cluster=cluster, data_dir=data_dir, config=config, **options
+        address=address, cluster=cluster, data_dir=path, config=config, **options
     )
 
     @asynccontextmanager

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterable
 from importlib.util import find_spec
 from inspect import Signature, iscoroutinefunction, signature
+from pathlib import Path
 from typing import Final
 
 from raftify.errors import ConfigError
@@ -53,6 +55,60 @@ def text(name: str, value: object) -> str:
     except UnicodeEncodeError as error:
         raise ConfigError(f"{name} is not valid Unicode: {error}") from error
     return value
+
+
+def user_path(name: str, value: object, *, absolute: bool = True) -> Path:
+    """Return the path that a user means by `value`. Each path from a user passes this function.
+
+    A leading `~` becomes the home directory, because no shell expands it in a program, in a TOML
+    file or in `--option=~/data`. The function does not access the file.
+
+    Args:
+        name: of the argument or setting, for the error.
+        absolute: False keeps a relative path relative. Otherwise the path stays valid when the
+            program changes its working directory.
+
+    Raises:
+        ConfigError: `value` is not a string or a path, is empty, has a null byte, or begins with an
+            unknown home directory. Or the complete path is not UTF-8, which LMDB and RocksDB need.
+    """
+    given = os.fspath(value) if isinstance(value, os.PathLike) else value
+    # An empty path often comes from a variable that is not set. `Path` would treat it as ".".
+    if not isinstance(given, str) or not given:
+        raise ConfigError(f"{name} must be a path, not {value!r:.60}")
+    if "\0" in given:
+        raise ConfigError(f"{name} {given!r:.60} is not a valid path: it has a null byte")
+    if not _is_utf8(given):
+        raise _not_utf8(name, given)
+    try:
+        path = Path(given).expanduser() if given.startswith("~") else Path(given)
+    except RuntimeError:
+        raise ConfigError(
+            f"{name} {given!r:.60} begins with an unknown home directory: use the complete path"
+        ) from None
+    try:
+        complete = path.absolute()
+    except FileNotFoundError:
+        # The working directory was deleted. Only an access to the path is an error.
+        return path
+    if not _is_utf8(str(complete)):
+        raise _not_utf8(name, str(complete))
+    return complete if absolute else path
+
+
+def _is_utf8(path: str) -> bool:
+    """Return True if the file system stores `path` as valid UTF-8."""
+    try:
+        return os.fsencode(path) == path.encode()
+    except UnicodeEncodeError:
+        return False
+
+
+def _not_utf8(name: str, path: str) -> ConfigError:
+    return ConfigError(
+        f"{name} {path!a:.200} is not a valid path, because it is not UTF-8: rename the file or "
+        "directory. If the name is correct, set the variable PYTHONUTF8=1"
+    )
 
 
 def check_int(name: str, value: object, minimum: int = 0) -> int:

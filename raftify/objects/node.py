@@ -20,14 +20,13 @@ import os
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
-from pathlib import Path
 from types import TracebackType
 from typing import Literal, Self
 
 from raftify.concurrency.lifespan import on_stop_signal, run_in_background
 from raftify.concurrency.tasks import run_shielded
 from raftify.errors import ConfigError
-from raftify.errors.arguments import check_bool
+from raftify.errors.arguments import check_bool, user_path
 from raftify.errors.text import line_logger
 from raftify.objects.caller import S
 from raftify.objects.leader.child import ChildRunner
@@ -84,11 +83,11 @@ class Node(Member[S]):
     ) -> None:
         super().__init__(state, with_arguments(config, secret, insecure=insecure))
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
-        self._data_dir = data_dir
+        self._data_dir = user_path("data_dir", data_dir)
         #: Describes the class for a child process. None if commands run on a thread.
         self._code = ClassCode(self._definition) if check_bool("subprocess", subprocess) else None
         self._open = partial(
-            Raft.open, address=address, cluster=cluster, data_dir=data_dir, backend=backend,
+            Raft.open, address=address, cluster=cluster, data_dir=self._data_dir, backend=backend,
             initial_size=initial_size, name=name, create=create, rejoin=rejoin,
             listen_address=listen_address, peer_address=peer_address, config=self._config,
         )  # fmt: skip
@@ -149,7 +148,7 @@ class Node(Member[S]):
     async def _run(self) -> AsyncIterator[None]:
         """Run one start of the node. At the end, wait for its threads and child processes."""
         logger = line_logger(logging.getLogger("raftify"))
-        replica = Replica(Path(self._data_dir))
+        replica = Replica(self._data_dir)
         service = None
         replica.program_version = self._definition.shape.fingerprint
         environment = MemberEnvironment()

@@ -8,7 +8,8 @@ them.
 temporary name. It syncs and verifies that file, and only then renames it. With `--every` or
 `--keep`, the path is a directory with a *series* of backups, whose names have the cluster's UID and
 the time. `--every` is a schedule: it repeats the backup until SIGTERM, also after failures.
-`--keep` deletes the oldest backups of the series. The path `-` is standard output.
+`--keep` deletes the oldest backups of the series. The path `-` is standard output. A backup can
+also go to a named pipe or a device.
 
 Example: `shop.backup` ends at index 900. All disks are lost, and the nodes create an empty cluster
 by mistake. The next backup ends at index 3 and has another UID. The command refuses to replace
@@ -20,8 +21,8 @@ create a new cluster in an empty directory.
 
 Invariants:
 
-- No backup is replaced or deleted before the new one is synced and verified. Standard output gets
-  no byte before the verification.
+- No backup is replaced or deleted before the new one is synced and verified. Standard output or a
+  pipe gets no byte before the verification.
 - A file is replaced only if it is empty or a backup. That backup must belong to the same cluster or
   to a predecessor, and must not end at a higher index than the new one.
 - A backup with `--stale` can lack acknowledged writes, so it replaces and deletes no backup.
@@ -197,8 +198,8 @@ async def _run_backups(arguments: argparse.Namespace) -> None:
     # The handler is not available on Windows and outside the main thread.
     with suppress(RuntimeError):
         loop.add_signal_handler(signal.SIGTERM, task.cancel)
-    if arguments.path == _STANDARD_OUTPUT:
-        await _save_to_output(arguments)
+    if _is_standard_output(arguments.path) or _is_stream(arguments.path):
+        await _save_to_stream(arguments)
         return
     if arguments.every or arguments.keep:
         _check_directory(arguments.path)
@@ -221,6 +222,19 @@ async def _run_backups(arguments: argparse.Namespace) -> None:
             due = min(due, loop.time() + _RETRY_SECONDS)
         is_first = False
         await asyncio.sleep(due - loop.time())
+
+
+def _is_standard_output(path: Path) -> bool:
+    """Return True for `-`, and for a link to standard output, such as /dev/stdout."""
+    with suppress(OSError, ValueError):  # the path is missing, or standard output is no file
+        if path.is_symlink() and os.path.samestat(path.stat(), os.fstat(sys.stdout.fileno())):
+            return True
+    return path == _STANDARD_OUTPUT
+
+
+def _is_stream(path: Path) -> bool:
+    """Return True for a pipe, such as `>(gzip > file)` of a shell, or a device like /dev/null."""
+    return path.is_fifo() or path.is_char_device()
 
 
 def _check_directory(path: Path) -> None:
@@ -309,15 +323,18 @@ async def _save(arguments: argparse.Namespace) -> None:
     sys.stdout.flush()
 
 
-async def _save_to_output(arguments: argparse.Namespace) -> None:
-    """Write one backup to standard output, and its summary to standard error.
+async def _save_to_stream(arguments: argparse.Namespace) -> None:
+    """Write one backup to standard output, a pipe or a device, and its summary to standard error.
 
     The backup first goes to a temporary file. A download can fail or begin again, and bytes in a
     pipe cannot be taken back.
     """
+    path: Path = arguments.path
+    is_standard_output = _is_standard_output(path)
+    name = "standard output" if is_standard_output else str(path)
     if arguments.every or arguments.keep:
-        raise ConfigError("--every and --keep need a directory, not standard output")
-    if sys.stdout.isatty():
+        raise ConfigError(f"--every and --keep need a directory, not {name}")
+    if is_standard_output and sys.stdout.isatty():
         raise ConfigError("standard output is a terminal: redirect it, or pass a file name")
     with ProgressReport() as progress, ExitStack() as files:
         with ExitStack() as temporary:
@@ -333,16 +350,20 @@ async def _save_to_output(arguments: argparse.Namespace) -> None:
         with suppress(RuntimeError):
             asyncio.get_running_loop().remove_signal_handler(signal.SIGTERM)
         progress.step("writing")
+        # Opening a named pipe waits for its reader.
+        output = (
+            sys.stdout.buffer if is_standard_output else files.enter_context(path.open("wb", 0))
+        )
         try:
             while data := source.read(_COPY_BYTES):
-                while data:  # with PYTHONUNBUFFERED, a write can be partial, as on a full disk
-                    data = data[sys.stdout.buffer.write(data) :]
-            sys.stdout.buffer.flush()
+                while data:  # without a buffer, a write can be partial, as on a full disk
+                    data = data[output.write(data) :]
+            output.flush()
         except BrokenPipeError:  # `main` would return 0 for this error
             discard_output()
             raise Rejected("the backup is incomplete, because its output was closed") from None
     with redirect_stdout(sys.stderr):
-        _print_backup("Saved to standard output", arguments.path, backup, raw=arguments.raw)
+        _print_backup(f"Saved to {name}", path, backup, raw=arguments.raw)
 
 
 def _delete_old(saved: Path, prefix: str, keep: int) -> None:

@@ -104,11 +104,21 @@ def add_serve(commands: Commands) -> None:
         metavar="HOST[:PORT],...",
         help="addresses of all nodes, or one DNS name with a record for each node",
     )
-    add("--data-dir", required=True, metavar="DIR", help="for the data of this node")
-    add("--config", metavar="FILE", help="TOML settings; RAFTIFY_* variables take precedence")
+    add("--data-dir", type=Path, required=True, metavar="DIR", help="for the data of this node")
+    add(
+        "--config",
+        type=Path,
+        metavar="FILE",
+        help="TOML settings; RAFTIFY_* variables take precedence",
+    )
     add_secret_file(serve)
     add("--insecure", action="store_true", help="run without a secret, also outside loopback")
-    add("--certs", metavar="DIR", help="use TLS, with a directory that `certs issue` has created")
+    add(
+        "--certs",
+        type=Path,
+        metavar="DIR",
+        help="use TLS, with a directory that `certs issue` has created",
+    )
     add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
     add("--initial-size", type=int, metavar="N", help="number of nodes that create the cluster")
     add("--name", help="of this machine (default: the name in its certificate, or the address)")
@@ -132,8 +142,6 @@ def _load_config(arguments: argparse.Namespace) -> Config:
     hide a secret in the environment, and `--secret-file` also hides its certificate directory.
     Otherwise a secret and certificates could both be set, which is an error.
     """
-    if arguments.certs == "":  # for example, from a shell variable that is not set
-        raise ConfigError("--certs is empty: pass a directory, or omit the option for no TLS")
     secret = secret_option(arguments)
     variables = dict(os.environ)
     if secret or arguments.certs or arguments.insecure:
@@ -141,7 +149,7 @@ def _load_config(arguments: argparse.Namespace) -> Config:
     if secret:
         variables.pop("RAFTIFY_TLS__DIRECTORY", None)
     if arguments.certs:
-        variables["RAFTIFY_TLS__DIRECTORY"] = arguments.certs
+        variables["RAFTIFY_TLS__DIRECTORY"] = str(arguments.certs)
     config = Config.load(arguments.config, environment=variables)
     return with_arguments(config, secret, insecure=arguments.insecure)
 

@@ -34,6 +34,7 @@ from raftify.errors import (
     RejectEntry,
     UnsupportedCommand,
 )
+from raftify.errors.arguments import user_path
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import printable
 from raftify.objects.store.pages import (
@@ -68,7 +69,9 @@ async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
     source = ",".join(arguments.addresses)
     # The parser has added a port to each host, so an argument without a colon is a path.
     if ":" not in source or Path(source).exists():  # noqa: ASYNC240 - the loop has no other task
-        with rebuilt_records(Path(source), arguments.until) as reader:
+        with rebuilt_records(
+            user_path("the source", source, absolute=False), arguments.until
+        ) as reader:
 
             async def read_stored(request: PageRequest) -> RecordPage:
                 return RecordPage.decode(answer_page_query(reader, request.encode()))

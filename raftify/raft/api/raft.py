@@ -27,7 +27,6 @@ from collections.abc import (
 )
 from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import replace
-from pathlib import Path
 from random import Random
 from typing import Generic, Literal, Self, TypeVar, cast
 
@@ -42,7 +41,7 @@ from raftify.errors import (
     RaftifyError,
     is_retryable,
 )
-from raftify.errors.arguments import check_bool, check_int, seconds
+from raftify.errors.arguments import check_bool, check_int, seconds, user_path
 from raftify.errors.text import line_logger
 from raftify.raft.api import join_leave
 from raftify.raft.api.arguments import (
@@ -236,7 +235,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             cluster: the addresses of some or all nodes. To create a cluster, it must contain all,
                 also this one, because a missing node could have the data of an existing cluster. A
                 string is one address, or a DNS name with a port that has a record for each node.
-            data_dir: directory for the data of this node. It is created if needed.
+            data_dir: directory for the data of this node. It is created if needed. `~` is the
+                home directory.
             backend: the database in `data_dir`. "rocksdb" needs the extra of that name.
             initial_size: number of nodes that create the cluster. Required if `cluster` has DNS
                 names with several records, because DNS responses can be incomplete.
@@ -974,9 +974,7 @@ def _open_storage(
 ) -> StableStorage:
     """Check these arguments of `Raft.open`, and open or create the storage in `data_dir`."""
     check_bool("rejoin", rejoin)
-    if not isinstance(data_dir, str | os.PathLike) or not os.fspath(data_dir):
-        raise ConfigError(f"data_dir must be the path of a directory, not {data_dir!r:.60}")
-    path = Path(data_dir)
+    path = user_path("data_dir", data_dir)
     return open_data_directory(
         lambda: open_backend(backend, path, config),
         lambda: set_aside_log(path),

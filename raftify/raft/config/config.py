@@ -17,12 +17,14 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, fields, replace
 from pathlib import Path
 from typing import Final, Self
 
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
+from raftify.errors.arguments import user_path
 from raftify.raft.config import load
 from raftify.raft.config.secret import Secrets, SecretTls, choose_secrets, parse_secrets
 from raftify.raft.config.tls import TlsConfig
@@ -46,7 +48,7 @@ _CAN_BE_ZERO: Final = frozenset(
     ]
 )
 #: Settings that are stored as absolute paths.
-_PATHS: Final = frozenset(["log_dir", "compacted_log_dir", "bootstrap_from_snapshot"])
+_PATHS: Final = ("log_dir", "compacted_log_dir", "bootstrap_from_snapshot")
 #: Options of the core that a node cannot use, with the reason.
 _ONLY_FOR_CORE: Final = {
     "applied": "the node finds the applied index itself",
@@ -254,8 +256,9 @@ class Config:
     spread_reads: bool = False
 
     def __setattr__(self, name: str, value: object) -> None:
-        if name in _PATHS and isinstance(value, str | os.PathLike):
-            value = load.absolute_path(value)
+        if name in _PATHS:
+            with suppress(ConfigError):  # `validate` reports it, together with the other problems
+                value = user_path(name, value)
         super().__setattr__(name, value)
 
     def __post_init__(self) -> None:
@@ -403,17 +406,15 @@ class Config:
 
     def _path_problems(self) -> list[str]:
         """Return the problems of the settings that are paths or booleans."""
-        paths: dict[str, object] = {
-            "log_dir": self.log_dir,
-            "compacted_log_dir": self.compacted_log_dir,
-        }
-        if self.bootstrap_from_snapshot is not None:
-            paths["bootstrap_from_snapshot"] = self.bootstrap_from_snapshot
-        problems = [
-            f"{name} must be a path, not {value!r}"
-            for name, value in paths.items()
-            if not isinstance(value, str | os.PathLike)
-        ]
+        problems = []
+        for name in _PATHS:
+            # A default is checked only where it is used. Otherwise a client could not run in a
+            # working directory whose name is not UTF-8.
+            if (path := getattr(self, name)) != self.__dataclass_fields__[name].default:
+                try:
+                    user_path(name, path)
+                except ConfigError as error:
+                    problems.append(str(error))
         return problems + [
             f"{name} must be True or False, not {value!r:.20}"
             for name in ("archive_compacted_logs", "insecure", "learner", "spread_reads")

@@ -11,7 +11,6 @@ problems, so that one run of the program shows all of them.
 
 from __future__ import annotations
 
-import os
 import re
 import tomllib
 from collections.abc import Mapping
@@ -22,6 +21,7 @@ from types import UnionType
 from typing import Any, Final, Union, get_args, get_origin, get_type_hints
 
 from raftify.errors import ConfigError
+from raftify.errors.arguments import user_path
 from raftify.raft.peers import InitialRole, Peer, Peers
 
 _PREFIX: Final = "RAFTIFY_"
@@ -47,31 +47,19 @@ _TYPE_NAMES: Final = {
 }
 
 
-def absolute_path(path: str | os.PathLike[str]) -> Path:
-    """Return `path` as an absolute path, because the program may change its working directory."""
-    try:
-        return Path(path).absolute()
-    except FileNotFoundError:
-        # The working directory was deleted. Only an access to the path is an error.
-        return Path(path)
-
-
 def read_toml(path: str | Path) -> dict[str, Any]:
     """Return the content of a TOML file.
 
     Raises:
         ConfigError: the file cannot be read or is not valid TOML.
     """
-    if not isinstance(path, str | Path):
-        raise ConfigError(f"path must be the path of a TOML file, not {type(path).__name__}")
+    file = user_path("the TOML file", path)
     try:
-        return tomllib.loads(Path(path).read_text(encoding="utf-8"))
+        return tomllib.loads(file.read_text(encoding="utf-8"))
     except OSError as error:
-        raise ConfigError(f"cannot read {path}: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise ConfigError(f"cannot read {file}: {error.strerror}") from error
+    except ValueError as error:  # also for invalid UTF-8, and for a number with too many digits
         raise ConfigError(f"{path} is not valid TOML: {error}") from error
-    except ValueError as error:
-        raise ConfigError(f"{path!r} is not a valid path: {error}") from error
 
 
 def read_environment(environment: Mapping[str, str]) -> dict[str, Any]:

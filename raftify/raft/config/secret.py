@@ -24,10 +24,10 @@ import secrets
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from hashlib import sha256
-from pathlib import Path
 from typing import Final, TypeAlias
 
 from raftify.errors import ConfigError
+from raftify.errors.arguments import user_path
 from raftify.raft.config.tls import CONFIDENTIAL, DOMAIN, ROLE_DOMAINS, SECRET_PREFIX, TlsConfig
 
 #: One secret, or several while it is being changed.
@@ -106,14 +106,14 @@ def _problem(secret: Secret) -> str:
 def read_secret_file(path: object, source: str) -> tuple[Secret, ...]:
     """Return the secrets in a file. Raises ConfigError if it is unreadable or invalid."""
     # A user can pass the secret itself as the path. The errors below would show it.
-    if not isinstance(path, str | Path) or not path or CONFIDENTIAL.search(str(path)):
+    if isinstance(path, bytes) or CONFIDENTIAL.search(str(path)):
         raise ConfigError(f"{source} must be the path of a file that contains the secret")
+    secret_file = user_path(source, path)
     try:
-        with Path(path).open(encoding="utf-8-sig", errors="replace") as file:
+        with secret_file.open(encoding="utf-8-sig", errors="replace") as file:
             content = Secret(file.read(_MAX_FILE_BYTES))
-    except (OSError, ValueError) as error:
-        reason = getattr(error, "strerror", "invalid path")
-        raise ConfigError(f"{source}: cannot read {path}: {reason}") from None
+    except OSError as error:
+        raise ConfigError(f"{source}: cannot read {path}: {error.strerror}") from None
     return parse_secrets(content, f"the secret in {path}")
 
 

@@ -23,6 +23,7 @@ import re
 import ssl
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
 from functools import lru_cache
@@ -30,7 +31,8 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any, Final
 
-from raftify.raft.config.load import absolute_path
+from raftify.errors import ConfigError
+from raftify.errors.arguments import user_path
 
 _CERTIFICATE: Final = "-----BEGIN CERTIFICATE-----"
 _KEY: Final = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----")
@@ -119,8 +121,9 @@ class TlsConfig:
             path: object = getattr(self, name)
             if isinstance(path, bytes | bytearray) or CONFIDENTIAL.search(str(path)):
                 object.__setattr__(self, name, _HIDDEN)
-            elif isinstance(path, str | Path) and str(path).strip() not in ("", _HIDDEN):
-                object.__setattr__(self, name, absolute_path(path))
+            elif str(path).strip() not in ("", _HIDDEN):
+                with suppress(ConfigError):  # `problems` reports it
+                    object.__setattr__(self, name, user_path(name, path))
         if self.directory and isinstance(self.directory, str | Path):
             defaults = {
                 **{name: Path(self.directory, file) for name, file in _FILES.items()},
@@ -187,9 +190,9 @@ class TlsConfig:
 
     def problems(self) -> list[str]:
         """Return descriptions of all problems of the settings and the files."""
-        directory = self.directory
-        is_path = isinstance(directory, str | Path) and directory not in ("", _HIDDEN)
-        if is_path and not os.path.exists(str(self.ca_cert)):  # noqa: PTH110 - Path.exists can raise
+        if problems := self._path_problems():
+            return problems
+        if self.directory and not os.path.exists(self.ca_cert):  # noqa: PTH110 - Path.exists can raise
             hint = "directory must be certs/NAME, as created by `raftify-cli certs issue NAME`"
             return [f"cannot read {self.ca_cert}: {hint}"]
         problems = self._setting_problems() + self._file_problems()
@@ -216,14 +219,22 @@ class TlsConfig:
             )
         ]
 
-    def _setting_problems(self) -> list[str]:
+    def _path_problems(self) -> list[str]:
+        """Return the problems of the paths, without reading the files."""
         problems = []
         for name in ("directory", *_FILES):
             given: object = getattr(self, name)
             if given == _HIDDEN:
                 problems.append(f"{name} must be the path of a file, not its content")
-            elif given is not None and not isinstance(given, str | Path):
-                problems.append(f"{name} must be a path, not {given!r}")
+            elif given not in (None, ""):
+                try:
+                    user_path(name, given)
+                except ConfigError as error:
+                    problems.append(str(error))
+        return problems
+
+    def _setting_problems(self) -> list[str]:
+        problems = []
         if isinstance(self.ca_cert, str) and not self.ca_cert.strip():
             problems.append("ca_cert must be the path of the CA certificate")
         required: object = self.require_client_cert
@@ -277,16 +288,12 @@ class TlsConfig:
         # certificate, and a damaged revocation list must not prevent its use.
         problems = []
         for name, path in (("ca_cert", self.ca_cert), ("cert", self.cert), ("key", self.key)):
-            given: object = path
-            if not isinstance(given, str | Path) or given in ("", _HIDDEN):
+            if not path:
                 continue
             try:
-                text = Path(given).read_text(encoding="latin-1")
+                text = Path(path).read_text(encoding="latin-1")
             except OSError as error:
                 problems.append(f"cannot read {name} {path}: {error.strerror}")
-                continue
-            except ValueError:
-                problems.append(f"{name} {str(path)!r} is not a valid path")
                 continue
             if name == "key" and any(mark in text for mark in _ENCRYPTED):
                 problems.append(f"key {path} is encrypted: decrypt it, and protect it by file mode")

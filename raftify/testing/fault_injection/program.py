@@ -13,6 +13,7 @@ from threading import Thread
 from typing import Protocol
 
 from raftify.errors import ConfigError
+from raftify.errors.arguments import user_path
 from raftify.testing.fault_injection.runner import RunReport, run_seed, summary
 from raftify.testing.history import Inconclusive, NotLinearizable, save_html
 from raftify.testing.simulation.trace import Trace, sequence_diagram
@@ -148,9 +149,11 @@ def _positive(text: str) -> int:
 
 def _writable(text: str) -> Path:
     """Return the path `text`. Fails before the run if the file cannot be written."""
-    path = Path(text)
     try:
+        path = user_path("the value", text, absolute=False)
         path.open("a", encoding="utf-8").close()
+    except ConfigError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
     except OSError as error:
         reason = f"{text} cannot be written: {error.strerror}"
         raise argparse.ArgumentTypeError(reason) from error

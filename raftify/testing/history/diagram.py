@@ -9,6 +9,7 @@ from html import escape
 from pathlib import Path
 from typing import Any
 
+from raftify.errors.arguments import user_path
 from raftify.testing.history.history import Operation, Outcome
 from raftify.testing.history.linearizability import (
     CheckResult,
@@ -121,7 +122,7 @@ def save_html(path: Path | str, verdict: Verdict, partition: Partition | None = 
         ValueError: the history has no operations.
         OSError: the file cannot be written.
     """
-    Path(path).write_text(draw(verdict, partition), encoding="utf-8")
+    user_path("path", path).write_text(draw(verdict, partition), encoding="utf-8")
 
 
 @dataclass(frozen=True)

@@ -18,6 +18,8 @@ from enum import Enum
 from pathlib import Path
 from typing import Any, overload
 
+from raftify.errors.arguments import user_path
+
 
 class Outcome(Enum):
     """The effect of an operation, as far as its client knows."""
@@ -104,7 +106,8 @@ class History(Sequence[Operation]):
             OSError: a journal cannot be read.
         """
         operations: list[Operation] = []
-        for path in map(Path, journals):
+        for journal in journals:
+            path = user_path("journal", journal)
             try:
                 with path.open(encoding="utf-8") as lines:
                     operations += read_operations(lines)
@@ -119,7 +122,7 @@ class History(Sequence[Operation]):
             TypeError: a client, request or output has a type that a journal cannot contain.
             OSError: the file cannot be written.
         """
-        Path(path).write_text(
+        user_path("path", path).write_text(
             "".join(f"{line}\n" for line in journal_lines(self)), encoding="utf-8"
         )
 

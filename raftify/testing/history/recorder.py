@@ -11,6 +11,7 @@ from typing import Any, Self, TextIO
 
 from raftify.concurrency.event_loop import monotonic
 from raftify.errors import PeerUnreachable, Rejected
+from raftify.errors.arguments import user_path
 from raftify.testing.history.history import History, Operation, Outcome, call_line, return_line
 
 #: Exceptions that guarantee that the operation had no effect and will not have one later.
@@ -52,7 +53,7 @@ class Recorder:
         self._lock = threading.Lock()
         self._journal: TextIO | None = None
         if journal is not None:
-            self._journal = Path(journal).open("w", encoding="utf-8", buffering=1)  # noqa: SIM115 - `close` does
+            self._journal = user_path("journal", journal).open("w", encoding="utf-8", buffering=1)
 
     def call(self, client: Hashable, request: Any) -> Call:
         """Record that `client` calls `request` now.

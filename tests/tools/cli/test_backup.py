@@ -348,6 +348,24 @@ def test_only_a_verified_backup_goes_to_standard_output(
     assert [*tmp_path.iterdir()] == []
 
 
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_backup_can_go_to_a_pipe(tmp_path: Path, is_named: bool) -> None:
+    os.mkfifo(fifo := tmp_path / "named.fifo")
+    with os.fdopen(os.open(fifo, os.O_RDONLY | os.O_NONBLOCK), "rb") as pipe:
+        path = fifo if is_named else f"/dev/fd/{pipe.fileno()}"
+        assert backup([GOOD], path, "--keep=1") == 2
+        assert backup([GOOD], path) == 0
+        assert pipe.read() == sample()
+
+
+def test_a_link_to_standard_output_is_not_replaced(tmp_path: Path) -> None:
+    with (tmp_path / "output").open("w") as output, patch("sys.stdout", output):
+        (link := tmp_path / "stdout").symlink_to(output.name)
+        assert backup([GOOD], link) == 0
+    assert link.is_symlink()
+    assert (tmp_path / "output").read_bytes() == sample()
+
+
 def test_a_partial_write_to_standard_output_is_continued(
     capsysbinary: pytest.CaptureFixture[bytes],
 ) -> None:

@@ -60,7 +60,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
         for arguments, expected, message in [
             (["bank"], 2, "write package.module:Name"),
             (["pathlib:Path"], 2, "expected a subclass of raftify.State"),
-            ([BANK, "--certs="], 2, "--certs is empty"),
+            ([BANK, "--certs="], 2, "--certs: the value must be a path, not ''"),
             ([BANK, f"--config={config}"], 2, "tick_interval must be above 0"),
             ([BANK], 2, str(data)),
             ([BANK, f"--data-dir={tmp_path / 'other'}"], 1, address),

@@ -29,7 +29,6 @@ from __future__ import annotations
 
 import io
 import json
-import os
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
@@ -41,15 +40,13 @@ from typing import BinaryIO, Final
 from raftify.concurrency.files import reject_links
 from raftify.core.types import Entry
 from raftify.errors import (
-    ConfigError,
     MalformedMessage,
     NotALogDirectory,
     StorageCorrupted,
     StorageError,
     StorageIdentityMismatch,
 )
-from raftify.errors.arguments import check_int
-from raftify.raft.config.load import absolute_path
+from raftify.errors.arguments import check_int, user_path
 from raftify.raft.storage.backend import ARCHIVE_NAMES, Directory, LocalDirectory, os_errors
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.codec import decode_entry, encode_entry
@@ -198,9 +195,7 @@ class ArchiveReader:
             StorageError: it cannot be read.
         """
         if not isinstance(directory, Directory):
-            if not isinstance(directory, str | os.PathLike) or "\x00" in str(directory):
-                raise ConfigError(f"the path of an archive is required, not {directory!r:.60}")
-            directory = LocalDirectory(absolute_path(directory))
+            directory = LocalDirectory(user_path("the archive", directory))
             reject_links(directory.path, ARCHIVE_NAMES)
         with os_errors(directory.path, "open the archive in"):
             self.segments: Sequence[Segment] = find_segments(directory)

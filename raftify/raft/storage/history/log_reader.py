@@ -26,7 +26,6 @@ Invariants:
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -42,7 +41,7 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
 )
-from raftify.raft.config.load import absolute_path
+from raftify.errors.arguments import user_path
 from raftify.raft.peers import Membership
 from raftify.raft.storage.backend import LOG_NAMES, Environment, LocalDirectory, Transaction
 from raftify.raft.storage.interface import StoreIdentity
@@ -94,9 +93,7 @@ class LogReader:
                 process may not write LMDB's reader table; or the log is in RocksDB and
                 `raftify-py[rocksdb]` is not installed.
         """
-        if not isinstance(path, str | os.PathLike) or "\x00" in str(path):
-            raise ConfigError(f"the path of a log directory is required, not {path!r:.60}")
-        return cls(absolute_path(path))
+        return cls(user_path("the log directory", path))
 
     def refresh(self) -> None:
         """Read the current state of the log directory."""

@@ -38,7 +38,6 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import os
 import threading
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -51,9 +50,9 @@ from raftify.concurrency.files import reject_links
 from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
 from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, EntryType, RaftState, Snapshot
 from raftify.errors import ConfigError, StorageError, StorageFull
+from raftify.errors.arguments import user_path
 from raftify.errors.text import line_logger
 from raftify.raft.config import Config
-from raftify.raft.config.load import absolute_path
 from raftify.raft.peers import Membership
 from raftify.raft.storage.backend import (
     ARCHIVE_NAMES,
@@ -193,14 +192,10 @@ class RecordStorage(StableStorage):
         config = Config() if config is None else config
         if not isinstance(config, Config):
             raise ConfigError(f"config must be a Config, not {type(config).__name__}")
-        if log_dir is not None and not isinstance(log_dir, str | os.PathLike):
-            raise ConfigError(f"log_dir must be a path, not {type(log_dir).__name__}")
-        if log_dir is not None and "\x00" in str(log_dir):
-            raise ConfigError(f"log_dir {log_dir!r:.60} is not a valid path: it has a null byte")
         if logger is not None and not isinstance(logger, logging.Logger | logging.LoggerAdapter):
             raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
         logger = line_logger(logger or logging.getLogger("raftify.storage"))
-        path = absolute_path(config.log_dir if log_dir is None else log_dir)
+        path = user_path("log_dir", config.log_dir if log_dir is None else log_dir)
         if config.archive_compacted_logs:
             reject_links(Path(config.compacted_log_dir), ARCHIVE_NAMES)
         directory = LogDirectory.open(path / name, lambda: open_environment(path / name, config))
