@@ -105,20 +105,10 @@ def add_serve(commands: Commands) -> None:
         help="addresses of all nodes, or one DNS name with a record for each node",
     )
     add("--data-dir", type=Path, required=True, metavar="DIR", help="for the data of this node")
-    add(
-        "--config",
-        type=Path,
-        metavar="FILE",
-        help="TOML settings; RAFTIFY_* variables take precedence",
-    )
+    add("--config", type=Path, metavar="FILE", help="TOML settings; RAFTIFY_* overrides them")
     add_secret_file(serve)
     add("--insecure", action="store_true", help="run without a secret, also outside loopback")
-    add(
-        "--certs",
-        type=Path,
-        metavar="DIR",
-        help="use TLS, with a directory that `certs issue` has created",
-    )
+    add("--certs", type=Path, metavar="DIR", help="use TLS, with a directory from `certs issue`")
     add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
     add("--initial-size", type=int, metavar="N", help="number of nodes that create the cluster")
     add("--name", help="of this machine (default: the name in its certificate, or the address)")
