@@ -289,6 +289,9 @@ class PersistentStateMachine(StreamingStateMachine):
       node repeats the call until there is space, and skips no entry.
     - If a method finds damaged data, it sets `damage` and raises StorageCorrupted. The node then
       builds the state again, and takes no snapshot meanwhile.
+    - The node cannot check the files, because it does not know them. So `close` stores a checksum
+      of the files and of the checkpoint, and `resume` verifies it. Otherwise a flipped bit can
+      reach the other members in a snapshot.
 
     All methods are plain functions, and run on the state machine's thread.
     """
@@ -319,7 +322,11 @@ class PersistentStateMachine(StreamingStateMachine):
 
     @abstractmethod
     def resume(self) -> None:
-        """Delete the checkpoint, sync the deletion, and then open the files."""
+        """Verify the files, delete the checkpoint, sync the deletion, and then open the files.
+
+        Raises:
+            StorageCorrupted: the files are not as `close` has left them. `reset` follows.
+        """
 
     @abstractmethod
     def reset(self) -> None:

@@ -7,12 +7,17 @@ that say to which cluster, node and log position the records belong. The directo
 
     CURRENT       the name of the file that is in use, also for readers in other processes
     1f0c9e2a.mdb  the records; LMDB adds a file with the suffix "-lock"
-    CLEAN         the checkpoint; exists only between a clean stop and the next start
+    CLEAN         the checkpoint and the seal; exists only between a clean stop and the next start
 
 For example, a member stops at index 900. `close` syncs the records, and then writes CLEAN. At the
 next start, the node finds that this checkpoint matches its log, and `resume` opens the file. If the
 member then crashes, CLEAN is missing. The node calls `clear`, and builds the records again from its
 snapshot and its log.
+
+LMDB trusts its file. One flipped bit can make it use an earlier transaction, hide records, or end
+the process. So CLEAN also has a *seal*: a checksum of all bytes of the file, and the `Summary` of
+the last write before the checkpoint. `resume` verifies the checksum before LMDB opens the file. It
+then verifies the summary, because the file can have been damaged before the checksum was computed.
 
 `create` writes a new file, empty or from a snapshot, and deletes the previous one. `open_readers`
 lets another process read the current file. `lmdb_file.py` reads and writes the records in a file.
@@ -20,7 +25,7 @@ lets another process read the current file. `lmdb_file.py` reads and writes the 
 Invariants:
 
 - CLEAN is written after the records are synced. Its removal is synced before the next write.
-- CLEAN is valid only while the file has the same name, size and modification time.
+- `resume` returns only the file that `close` has sealed, in the state that the checkpoint names.
 - `create` changes CURRENT only when the new file is complete.
 - `create` gives each new file a new name, because readers can still have the old file open. LMDB
   registers the readers of a file in its "-lock" file. With the same name, the readers of the old
@@ -38,15 +43,16 @@ import re
 import secrets
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
+from struct import Struct
 from threading import Lock
-from typing import Final
+from typing import Final, NamedTuple
 from zlib import crc32
 
 from raftify.concurrency.files import private_opener, reject_links, remove_file, sync_file
-from raftify.errors import StorageError, StorageFull
-from raftify.objects.store.lmdb_file import LOCK_SUFFIX, LmdbRecords
+from raftify.errors import StorageCorrupted, StorageError, StorageFull
+from raftify.objects.store.lmdb_file import LOCK_SUFFIX, LmdbRecords, Summary
 from raftify.objects.store.records import StoreReader
 
 _CURRENT: Final = "CURRENT"
@@ -58,6 +64,20 @@ _FULL_ERRORS: Final = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT)
 #: A new file is synced each time after this number of bytes. Otherwise the next sync of the log can
 #: wait until the kernel has written the whole file.
 _SYNC_BYTES: Final = 8 << 20
+#: The checksum of the file is computed in parts of this size, during which the GIL is free.
+_READ_BYTES: Final = 4 << 20
+#: The numbers of a `_Marker`. In CLEAN, they follow its checksum, and the checkpoint follows them.
+_SEAL: Final = Struct("<QIQQ")
+
+
+class _Marker(NamedTuple):
+    """The content of CLEAN."""
+
+    #: The number of bytes at the start of the file that LMDB uses, and their CRC-32.
+    length_bytes: int
+    file_checksum: int
+    summary: Summary
+    checkpoint: bytes
 
 
 class RecordDirectory:
@@ -70,20 +90,41 @@ class RecordDirectory:
         self.path = path
 
     def read_checkpoint(self) -> bytes | None:
-        """Return the checkpoint of the last `close`. None if it is missing or the file differs."""
+        """Return the checkpoint of the last `close`. None if it is missing or damaged."""
         self._reject_links()
-        try:
-            data = _read(self.path / _CLEAN)
-            is_valid = data[:4] == _checksum(_current_file(self.path), data[4:])
-        except (OSError, ValueError):
-            return None
-        return data[4:] if is_valid else None
+        marker = self._read_marker()
+        return None if marker is None else marker.checkpoint
 
     def resume(self) -> LmdbRecords:
-        """Remove the checkpoint, because the file will change, and open the file."""
+        """Verify the file, remove the checkpoint because the file will change, and open the file.
+
+        Raises:
+            StorageCorrupted: the file is not as `close` has left it.
+        """
+        marker = self._read_marker()
+        if marker is None:
+            raise StorageCorrupted(f"{self.path / _CLEAN} is missing or damaged")
         with self._errors():
+            file = _current_file(self.path)
+            _verify_file(file, marker)
             self._remove_checkpoint()
-            return LmdbRecords(_current_file(self.path))
+        records = LmdbRecords(file, marker.summary)
+        try:
+            records.check()
+        except BaseException:
+            records.close()
+            raise
+        return records
+
+    def _read_marker(self) -> _Marker | None:
+        try:
+            data = _read(self.path / _CLEAN)
+            if data[:4] != _checksum(_current_file(self.path), data[4:]):
+                return None
+        except (OSError, ValueError):
+            return None
+        length_bytes, file_checksum, *summary = _SEAL.unpack_from(data, 4)
+        return _Marker(length_bytes, file_checksum, Summary(*summary), data[4 + _SEAL.size :])
 
     def clear(self) -> None:
         """Delete the records without opening them."""
@@ -117,13 +158,25 @@ class RecordDirectory:
         self._remove_files(except_for=(_CURRENT, path.name, lock_file.name))
         return records
 
-    def close(self, file: Path, checkpoint: bytes) -> None:
-        """Sync the closed `file`, and then store `checkpoint`."""
+    def close(self, records: LmdbRecords, checkpoint: bytes) -> None:
+        """Close `records`. Unless they are damaged, sync them, and store `checkpoint` and a seal.
+
+        Raises:
+            StorageCorrupted: the file does not have its last write. It gets no checkpoint.
+        """
+        with closing(records):
+            records.check()
+            length_bytes = records.length_bytes
+        # A reader or the background sync can have found damage until the file was closed.
+        if records.is_damaged:
+            return
+        file = records.path
         marker = self.path / _CLEAN
         with self._errors():
             _sync(file)
             _sync(self.path / _CURRENT)
-            _write(marker, _checksum(file, checkpoint) + checkpoint)
+            seal = _SEAL.pack(length_bytes, _file_checksum(file, length_bytes), *records.summary)
+            _write(marker, _checksum(file, seal + checkpoint) + seal + checkpoint)
             _sync(marker)
             _sync(self.path)
 
@@ -193,11 +246,29 @@ def _write(path: Path, data: bytes) -> None:
         file.write(data)
 
 
-def _checksum(file: Path, checkpoint: bytes) -> bytes:
-    """Return the checksum for CLEAN. It also covers the name, size and mtime of `file`."""
-    stat = file.stat()
-    identity = f"{file.name} {stat.st_size} {stat.st_mtime_ns}"
-    return crc32(checkpoint, crc32(identity.encode())).to_bytes(4)
+def _checksum(file: Path, data: bytes) -> bytes:
+    """Return the checksum for the `data` of CLEAN. It also covers the name of `file`."""
+    return crc32(data, crc32(file.name.encode())).to_bytes(4)
+
+
+def _file_checksum(path: Path, length_bytes: int) -> int:
+    """Return the CRC-32 of the first bytes of a file. A valid file can end before them."""
+    checksum = 0
+    buffer = memoryview(bytearray(min(length_bytes, _READ_BYTES)))
+    with open(path, "rb", 0, opener=private_opener) as file:
+        while size := file.readinto(buffer[: length_bytes - file.tell()]):
+            checksum = crc32(buffer[:size], checksum)
+    return checksum
+
+
+def _verify_file(path: Path, marker: _Marker) -> None:
+    """Raise StorageCorrupted unless the file has the checksum in `marker`."""
+    try:
+        checksum = _file_checksum(path, marker.length_bytes)
+    except OSError as error:  # a new file also repairs a missing one, and a bad sector
+        raise StorageCorrupted(f"cannot read {path}: {error}") from error
+    if checksum != marker.file_checksum:
+        raise StorageCorrupted(f"{path} is damaged: it has changed since the member has stopped")
 
 
 def _remove(*files: Path) -> None:

@@ -7,7 +7,14 @@ it.
 Damage can also make a record look absent. For example, a bit flips in the key "b", between "a" and
 "c". A lookup of "b" finds nothing, and a command would create the record again. So a search also
 verifies the two records beside its position, and their order. A scan verifies the order of its
-keys, and a scan of the whole file also compares their number with LMDB's count.
+keys.
+
+A damaged page can also hide valid records, or lead to old ones, because LMDB keeps old copies of
+its pages. So each write also stores a `Summary`: the number of its transaction, and the sum of the
+checksums of all records. For example, a write replaces a record with the checksum 5 by one with 7,
+so it adds 2 to the sum. If a flipped page number brings the old record back, the records add up to
+2 less than the summary. Later writes keep this difference, and each scan of the whole file finds
+it. The number of the transaction shows at once if the whole file has returned to an earlier state.
 
 Writes are not synced, because the log is durable (see `directory.py`). A background thread still
 syncs a large file from time to time. Otherwise the kernel would write many pages at once, and the
@@ -16,6 +23,10 @@ syncs of the log would wait for them.
 Invariants:
 
 - `write` is one LMDB transaction, and a reader sees the file as it was when the reader was opened.
+- A write continues only the state that the previous write has left. A reader sees no older state.
+- A scan of the whole file ends without an error only if it has returned the records that were
+  written. So a snapshot has no wrong record. Other reads can miss a record that a damaged page
+  hides, or get an old one, until the next such scan (decision 36).
 - Damage is reported to `on_damage`, and raises StorageCorrupted. A failed background sync is also
   reported as damage. This module repairs nothing: the node builds the records again.
 - Each other failed write raises StorageFull and changes nothing, so it can be repeated.
@@ -26,11 +37,12 @@ from __future__ import annotations
 
 import shutil
 import sys
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from struct import Struct, unpack_from
 from threading import Lock, Thread
-from typing import TYPE_CHECKING, Final
+from typing import Final, NamedTuple
 from weakref import WeakSet
 from zlib import crc32
 
@@ -38,10 +50,7 @@ import lmdb
 
 from raftify.concurrency.files import FILE_MODE, private_opener
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.objects.store.records import CLOSED, END, Changes, StoreReader
-
-if TYPE_CHECKING:
-    from lmdb import _StatDict
+from raftify.objects.store.records import CLOSED, END, FRAMEWORK, Changes, StoreReader
 
 LOCK_SUFFIX: Final = "-lock"
 #: The maximum number of open readers in all processes.
@@ -54,6 +63,11 @@ _MAX_MAP_BYTES: Final = min(64 << 30 if sys.platform == "win32" else 8 << 40, sy
 #: A stored value ends with the CRC-32 of its key and its data. The CRC-32 of key, data and this
 #: checksum is always the same number. So a check needs no copy of the data without its checksum.
 _RESIDUE: Final = 0x2144DF1C
+#: The key of the `Summary`. It is the lowest possible key, and scans begin after it.
+_SUMMARY_KEY: Final = FRAMEWORK
+_FIRST_KEY: Final = _SUMMARY_KEY + b"\0"
+_SUMMARY: Final = Struct("<QQ")
+_SUM_MODULUS: Final = 1 << 64
 _OUT_OF_ORDER: Final = "its keys are not in order"
 #: A scan reads records in batches. The first batch is small, because many callers need only one
 #: record. Each later one is four times as large, up to these limits for records and bytes.
@@ -75,20 +89,34 @@ _DAMAGE: Final = (
 )
 
 
+class Summary(NamedTuple):
+    """Identifies the content of a file after a write. Members do not have the same summaries."""
+
+    #: LMDB's number of the transaction. It is 0 in a new file.
+    transaction: int = 0
+    #: The sum of the checksums of all other records. It is not their XOR, because CRC-32 is linear:
+    #: the XOR would stay the same if two records exchanged their values.
+    checksums: int = 0
+
+
 class LmdbRecords:
     """One LMDB file with records. One thread writes, and any thread or process reads.
 
     The file is closed by `close`, or when this object and all of its readers are gone.
 
     Args:
-        on_damage: receives the description of the damage, before StorageCorrupted is raised.
+        summary: the `summary` with which an existing file was closed. A read-only user needs none.
     """
 
     def __init__(
-        self, path: Path, on_damage: Callable[[str], None] | None = None, *, readonly: bool = False
+        self, path: Path, summary: Summary | None = None, *, readonly: bool = False
     ) -> None:
         self.path = path
-        self.on_damage = on_damage
+        #: The summary of the last write. The file must have it.
+        self.summary = summary or Summary()
+        #: Receives the description of the damage, before StorageCorrupted is raised.
+        self.on_damage: Callable[[str], None] | None = None
+        self.is_damaged = False
         self._readers: WeakSet[_LmdbReader] = WeakSet()
         self._lock = Lock()
         self._syncing: Thread | None = None
@@ -98,15 +126,33 @@ class LmdbRecords:
             if not readonly:
                 _allocate_lock_file(Path(f"{path}{LOCK_SUFFIX}"))
             self._environment = _open_environment(path, readonly=readonly)
-        #: The size of the pages that are in use. The file can have more.
-        self.size_bytes = _size_of(self._environment.stat())
+        #: LMDB's statistics after the last write.
+        self._stat = self._environment.stat()
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the pages that are in use. The file can have more."""
+        stat = self._stat
+        return stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
+
+    @property
+    def length_bytes(self) -> int:
+        """The end of the last page that LMDB has ever used. On Windows, the file is much longer."""
+        return (self._environment.info()["last_pgno"] + 1) * self._stat["psize"]
 
     def reader(self) -> StoreReader:
         with self._lock:
+            written = self.summary  # before the reader begins, because a write can end meanwhile
             try:
-                reader = _LmdbReader(self, self._environment.begin())
+                with ExitStack() as on_error:
+                    transaction = on_error.enter_context(self._environment.begin())
+                    summary = _read_summary(self, transaction, transaction.id())
+                    if summary.transaction < written.transaction:
+                        raise self._other_state(summary, written)
+                    on_error.pop_all()
             except lmdb.Error as error:
                 raise self.translate(error, "read") from error
+            reader = _LmdbReader(self, transaction, summary)
             self._readers.add(reader)
         return reader
 
@@ -119,26 +165,54 @@ class LmdbRecords:
         """
         try:
             with self._environment.begin(write=True) as transaction:
+                self._check_last_write(transaction, transaction.id() - 1)
                 cursor = transaction.cursor()
+                checksums = self.summary.checksums
                 # Merge the changes, so that each key is written once. Before a range is deleted,
                 # the earlier changes must be in the file.
                 merged: dict[bytes, bytes | None] = {}
                 for change in changes:
                     for low, high in change.ranges:
-                        _update(cursor, merged)
+                        checksums += _update(cursor, merged)
                         merged = {}
-                        _delete_range(self, cursor, low, high)
+                        checksums -= _delete_range(self, cursor, low, high)
                     merged |= change.records
-                _update(cursor, merged)
+                checksums += _update(cursor, merged)
+                summary = _write_summary(transaction, checksums)
                 stat = transaction.stat()
         except lmdb.Error as error:
             raise self.translate(error, "write to", StorageFull) from error
-        self.size_bytes = _size_of(stat)
+        self.summary = summary
+        self._stat = stat
         if self.size_bytes > 2 * _UNSYNCED_BYTES:
             # Estimate the changed pages: one for each record, and the pages above them, which LMDB
             # copies.
             pages = len(merged) + 2 * stat["depth"]
             self._sync_later(pages * stat["psize"] + sum(len(v or b"") for v in merged.values()))
+
+    def check(self) -> None:
+        """Raise StorageCorrupted unless the file is at its last write. This reads only one record.
+
+        Only the thread that writes may call this method.
+        """
+        with self._errors("check", StorageError), self._environment.begin() as transaction:
+            self._check_last_write(transaction, transaction.id())
+
+    def _check_last_write(self, transaction: lmdb.Transaction[bytes], number: int) -> None:
+        """Report damage unless the last write has left the state that `transaction` sees.
+
+        Args:
+            number: LMDB's number for that state.
+        """
+        if (summary := _read_summary(self, transaction, number)) != self.summary:
+            raise self._other_state(summary, self.summary)
+        if transaction.stat() != self._stat:  # the quota and the snapshots depend on `size_bytes`
+            raise self.damaged("its numbers of pages and records have changed without a write")
+
+    def _other_state(self, found: Summary, written: Summary) -> StorageCorrupted:
+        return self.damaged(
+            f"it has the state of write {found.transaction} instead of {written.transaction}"
+        )
 
     def _sync_later(self, changed_bytes: int) -> None:
         """Count `changed_bytes`, and start a background sync if it is due and none is running."""
@@ -162,8 +236,13 @@ class LmdbRecords:
         """Add sorted records after all others. This is faster than `write`, and fills the pages."""
         sealed = [(k, v + crc32(v, crc32(k)).to_bytes(4, "little")) for k, v in items]
         with self._errors("write to"), self._environment.begin(write=True) as transaction:
+            self._check_last_write(transaction, transaction.id() - 1)
+            checksums = self.summary.checksums + _sum_of_checksums(sealed)
+            summary = _write_summary(transaction, checksums)
             transaction.cursor().putmulti(sealed, append=True)
-            self.size_bytes = _size_of(transaction.stat())
+            stat = transaction.stat()
+        self.summary = summary
+        self._stat = stat
 
     def sync(self) -> None:
         with self._errors("sync"):
@@ -185,6 +264,7 @@ class LmdbRecords:
 
     def damaged(self, problem: str) -> StorageCorrupted:
         """Report damage to `on_damage`, and return the error that the caller raises."""
+        self.is_damaged = True
         text = f"{self.path} is damaged: {problem}"
         if (report := self.on_damage) is not None:
             report(text)
@@ -248,33 +328,64 @@ def _open_environment(path: Path, *, readonly: bool) -> lmdb.Environment:
             size //= 4
 
 
-def _size_of(stat: _StatDict) -> int:
-    return stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
+def _read_summary(
+    records: LmdbRecords, transaction: lmdb.Transaction[bytes], number: int
+) -> Summary:
+    """Return the stored summary. Report damage unless transaction `number` has written it."""
+    summary = Summary()
+    if (stored := transaction.get(_SUMMARY_KEY)) is not None:
+        _verify(records, _SUMMARY_KEY, stored)
+        summary = Summary(*_SUMMARY.unpack_from(stored))
+    if summary.transaction != number:
+        raise records.damaged(f"transaction {number} has the state of write {summary.transaction}")
+    return summary
 
 
-def _update(cursor: lmdb.Cursor[bytes], records: dict[bytes, bytes | None]) -> None:
-    """Write `records` with their checksums. None deletes a record."""
-    sealed = []
+def _write_summary(transaction: lmdb.Transaction[bytes], checksums: int) -> Summary:
+    summary = Summary(transaction.id(), checksums % _SUM_MODULUS)
+    value = _SUMMARY.pack(*summary)
+    transaction.put(_SUMMARY_KEY, value + crc32(value, crc32(_SUMMARY_KEY)).to_bytes(4, "little"))
+    return summary
+
+
+def _sum_of_checksums(items: Iterable[tuple[bytes, bytes]]) -> int:
+    """Return the sum of the checksums at the ends of stored values. It does not verify them."""
+    ends = b"".join([stored[-4:] for _, stored in items])
+    return sum(unpack_from(f"<{len(ends) // 4}I", ends))
+
+
+def _update(cursor: lmdb.Cursor[bytes], records: dict[bytes, bytes | None]) -> int:
+    """Write `records` with their checksums, and return by how much the sum of checksums grows.
+
+    None deletes a record.
+    """
+    growth = 0
     for key, value in records.items():
-        if value is not None:
-            sealed.append((key, value + crc32(value, crc32(key)).to_bytes(4, "little")))
-        elif cursor.set_key(key):
-            cursor.delete()
-    cursor.putmulti(sealed)
+        if value is None:
+            old = cursor.pop(key)
+        else:
+            checksum = crc32(value, crc32(key))
+            growth += checksum
+            # This is faster than `getmulti` and `putmulti`, and passes the GIL on less often.
+            old = cursor.replace(key, value + checksum.to_bytes(4, "little"))
+        if old is not None:
+            growth -= int.from_bytes(old[-4:], "little")
+    return growth
 
 
-def _delete_range(
-    records: LmdbRecords, cursor: lmdb.Cursor[bytes], low: bytes, high: bytes
-) -> None:
-    """Delete the records with `low <= key < high`.
+def _delete_range(records: LmdbRecords, cursor: lmdb.Cursor[bytes], low: bytes, high: bytes) -> int:
+    """Delete the records with `low <= key < high`, and return the sum of their checksums.
 
     LMDB uses an emptied page again at once, so the memory does not grow with the range.
     """
-    if next(_search(records, cursor, low), None):
+    checksums = 0
+    if next(_search(records, cursor, max(low, _FIRST_KEY)), None):
         while b"" < cursor.key() < high:  # the key is empty after the last record
+            checksums += int.from_bytes(cursor.value()[-4:], "little")
             cursor.delete()
         if cursor.key():  # a damaged key can have ended the loop
             _verify(records, *cursor.item())
+    return checksums
 
 
 class _LmdbReader:
@@ -283,7 +394,10 @@ class _LmdbReader:
     The lock keeps `close` on another thread from freeing the transaction during a call of LMDB.
     """
 
-    def __init__(self, records: LmdbRecords, transaction: lmdb.Transaction[bytes]) -> None:
+    def __init__(
+        self, records: LmdbRecords, transaction: lmdb.Transaction[bytes], summary: Summary
+    ) -> None:
+        self._summary = summary
         self._open: tuple[LmdbRecords, lmdb.Transaction[bytes]] | None = records, transaction
         self._lock = Lock()
 
@@ -309,37 +423,37 @@ class _LmdbReader:
         count = _FIRST_BATCH
         is_complete = False
         is_whole_file = (low, high) == (b"", END)
-        total = 0
+        low = max(low, _FIRST_KEY)
+        checksums = 0
         while not is_complete:
             items, is_complete = self._read(low, high, count, reverse=reverse)
-            for item in items:
+            for key, stored in items:
                 if self._open is None:
                     raise StorageError(CLOSED)
-                yield item
+                yield key, stored[:-4]
             if items:
                 low, high = (low, items[-1][0]) if reverse else (items[-1][0] + b"\0", high)
             count = min(4 * count, _MAX_BATCH)
-            total = total + len(items)
+            if is_whole_file:
+                checksums += _sum_of_checksums(items)
         if is_whole_file:
-            self._check_count(total)
+            self._check_sum(checksums)
 
-    def _check_count(self, found: int) -> None:
-        """Report damage unless a scan of the whole file has found as many records as LMDB counts.
+    def _check_sum(self, checksums: int) -> None:
+        """Report damage unless the checksums of all records have the sum in the summary.
 
-        A damaged page can hide records. A snapshot without them would replace the log, and the
-        records would be lost.
+        A snapshot with missing or old records would replace the log, which has the correct ones.
         """
         with self._lock:
             if self._open is None:
                 raise StorageError(CLOSED)
-            records, transaction = self._open
-            if found != (stored := transaction.stat()["entries"]):
-                raise records.damaged(f"it has {found} records instead of {stored}")
+            if checksums % _SUM_MODULUS != self._summary.checksums:
+                raise self._open[0].damaged("records are missing, or have old values")
 
     def _read(
         self, low: bytes, high: bytes, count: int, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """Return up to `count` records from the start of a range, and True if it has no more."""
+        """Return up to `count` stored records at the start of a range, and True at its end."""
         items: list[tuple[bytes, bytes]] = []
         size = 0
         with self._lock:
@@ -357,7 +471,7 @@ class _LmdbReader:
                         raise records.damaged(_OUT_OF_ORDER)
                     if not low <= key < high:
                         break
-                    items.append((key, stored[:-4]))
+                    items.append((key, stored))
                     size += len(stored)
                     if size > _BATCH_BYTES or len(items) == count:
                         return items, False

@@ -223,6 +223,7 @@ class Replica(PersistentStateMachine):
 
     def close(self, checkpoint: bytes | None) -> None:
         if self._directory is not None and isinstance(self.records, LmdbRecords):
-            self.records.close()
-            if checkpoint is not None and not self.damage:
-                self._directory.close(self.records.path, checkpoint)
+            if checkpoint is None or self.damage:
+                self.records.close()
+            else:
+                self._directory.close(self.records, checkpoint)

@@ -26,6 +26,7 @@ from raftify.errors import (
 )
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.records import (
+    END,
     MAX_KEY_BYTES,
     SHAPE,
     ChangeEntry,
@@ -37,6 +38,7 @@ from raftify.objects.store.records import (
 from raftify.objects.store.replica import Replica
 from raftify.objects.store.snapshot import MAGIC
 from tests.objects.store.replicas import apply, contents, entry_after, file_of, flip_bit
+from tests.support.lmdb_layout import Layout, flip_at
 
 
 @pytest.fixture
@@ -85,6 +87,7 @@ def test_the_records_behave_like_a_sorted_dict_and_readers_keep_their_view(
             assert [*reader.scan(low, high)] == expected
             assert [*reader.scan(low, high, reverse=True)] == expected[::-1]
             assert reader.get(low) == model.get(low)
+        assert len([*reader.scan(b"", END)]) == len(model) + 1  # the sum matches; 1 is the head
         assert contents(reader) == model
 
 
@@ -217,12 +220,12 @@ def test_no_snapshot_has_a_damaged_page_with_valid_records(on_disk: Replica, hid
         # The header of a page ends with the size of its list of offsets, which follows it.
         start = file.read().index(b"t\x000000003") // PAGESIZE * PAGESIZE
         file.seek(start + 12)
-        size, free, *offsets = struct.unpack("12H", file.read(24))
+        size, free, *offsets = struct.unpack("13H", file.read(26))
         if not hides:
             offsets[5] = offsets[4]
         file.seek(start + 12)
-        file.write(struct.pack("12H", size - 2 * hides, free, *offsets))
-    with pytest.raises(StorageCorrupted, match="9 records instead of 10" if hides else "order"):
+        file.write(struct.pack("13H", size - 2 * hides, free, *offsets))
+    with pytest.raises(StorageCorrupted, match="records are missing" if hides else "order"):
         on_disk.snapshot()
 
 
@@ -334,8 +337,69 @@ def test_the_checkpoint_exists_only_between_a_clean_stop_and_the_start(tmp_path:
     assert (second.head, contents(second.reader())) == (first.head, {b"a": b"1"})
     second.close(b"next")
     assert third.read_checkpoint() == b"next"
-    os.utime(file_of(second), (0, 0))  # an older copy has replaced it
-    assert third.read_checkpoint() is None
+
+
+def test_no_flipped_bit_of_a_stopped_member_is_used(tmp_path: Path) -> None:
+    replica = Replica(tmp_path)
+    replica.reset()
+    for value in (b"old", b"new"):
+        apply(replica, numbered(200, value))
+    replica.close(b"position")
+    file = file_of(replica)
+    for path in (file, file.with_name("CLEAN"), file.with_name("CURRENT")):
+        intact = path.read_bytes()
+        for offset in range(0, len(intact), 1 + len(intact) // 200):
+            flip_at(path, offset)
+            with pytest.raises(StorageCorrupted):
+                Replica(tmp_path).resume()
+            path.write_bytes(intact)
+    file.unlink()
+    with pytest.raises(StorageCorrupted):
+        Replica(tmp_path).resume()
+
+
+@pytest.mark.parametrize("field", ["transaction", "root", "leaf_pages"])
+def test_a_meta_page_that_was_damaged_before_the_stop_is_not_used(
+    tmp_path: Path, field: str
+) -> None:
+    """The checksum of the file is computed after this damage, so it matches."""
+    replica = Replica(tmp_path)
+    replica.reset()
+    for value in (b"old", b"older", b"new"):
+        apply(replica, numbered(200, value))
+    layout = Layout(file_of(replica))
+    earlier = {"transaction": 1, "root": layout.meta("root", is_newer=False), "leaf_pages": 1 << 40}
+    layout.set_meta(field, earlier[field])
+    with pytest.raises(StorageCorrupted):  # noqa: PT012 - the stop or the start can find it
+        replica.close(b"position")
+        Replica(tmp_path).resume()
+
+
+def test_no_read_or_write_continues_with_an_earlier_state(on_disk: Replica) -> None:
+    for value in (b"old", b"new"):
+        apply(on_disk, numbered(200, value))
+    layout = Layout(file_of(on_disk))
+    layout.set_meta("root", layout.meta("root", is_newer=False))
+    for use in (on_disk.records.reader, lambda: apply(on_disk, Changes({b"a": b"1"}))):
+        with pytest.raises(StorageCorrupted, match="transaction 2 has the state of write 1"):
+            use()
+    assert not on_disk.is_usable
+
+
+@pytest.mark.parametrize("is_overwritten", [False, True])
+def test_no_snapshot_has_an_old_copy_of_a_page(on_disk: Replica, is_overwritten: bool) -> None:
+    """All records have valid checksums, and their number and order are correct."""
+    apply(on_disk, numbered(400, b"old"))
+    old_leaf = Layout(file_of(on_disk)).children()[-1][1]
+    with closing(on_disk.reader()):  # LMDB keeps the old page for it
+        apply(on_disk, Changes({b"t\x000000399": b"new"}))
+        layout = Layout(file_of(on_disk))
+        layout.set(layout.children()[-1][0], old_leaf, size=4)
+    if is_overwritten:
+        apply(on_disk, Changes({b"t\x000000399": b"computed from the old value"}))
+    for scan in (on_disk.start_digest(), on_disk.snapshot):
+        with pytest.raises(StorageCorrupted, match="have old values"):
+            scan()
 
 
 READ_ON_DEMAND = """

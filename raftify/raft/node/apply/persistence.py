@@ -90,6 +90,7 @@ class PersistentState:
         machine = self._runner.persistent
         runner = self._runner
         logger = self._context.logger
+        label = self._state.label
         if machine is None:
             return None
         data = await runner.call("read_checkpoint", machine.read_checkpoint) or b""
@@ -102,9 +103,10 @@ class PersistentState:
                     await self._resume(machine, checkpoint, data[_CHECKPOINT.size :])
                     return checkpoint
             except StorageCorrupted as error:
-                reason = str(error)
+                logger.warning("%s builds its state again; check the disk: %s", label, error)
+                reason = "its files are damaged"
         if self._storage.last_index():
-            logger.info("%s builds its state from the log: %s", self._state.label, reason)
+            logger.info("%s builds its state from the log: %s", label, reason)
         self._is_open = True
         await runner.restore(0, None)
         runner.condition.end_rebuild()
@@ -177,6 +179,11 @@ class PersistentState:
         try:
             async with asyncio.timeout(self._context.config.shutdown_timeout):
                 await asyncio.shield(self._context.executors.machine.run(machine.close, data))
+        except TimeoutError:
+            self._context.logger.warning(
+                "the state was not closed in time, so the next start may build it again: increase "
+                "Config.shutdown_timeout"
+            )
         except Exception as error:  # noqa: BLE001 - the storage must still be closed
             self._context.logger.warning(
                 "closing the state failed, so the next start may build it again: %r", error
