@@ -1,4 +1,4 @@
-"""Opens the files of a data directory without following links, syncs and deletes them.
+"""Opens the files of a data directory without following links, syncs, locks and deletes them.
 
 Links: the owner of a data directory could replace a file by a symbolic link, for example to
 /etc/passwd. A command that runs as root would then overwrite that file. `private_opener` refuses a
@@ -8,6 +8,12 @@ So `reject_links` searches given names in the data directory, and all below them
 StorageError for a link. The data directory itself may be a link.
 
 Syncs: `sync_file` chooses the system call that makes data durable on this platform.
+
+Locks: LMDB finds out by POSIX locks which processes use a file. A process loses these locks when it
+closes any descriptor of the lock file, for example when the program copies its data directory. The
+next process that opens the file then seems to be the only user, and resets the table of readers and
+the number of the last transaction. A running read sees overwritten pages, and a commit can be lost.
+`LmdbLocks` therefore takes the same locks again, in a form that belongs to one descriptor.
 
 Deletion: freeing a file of 1 GB at once can occupy a disk for a second, and the writes of the log
 wait meanwhile. So `remove_file` opens a file of more than 16 MiB before it removes the name. A
@@ -28,12 +34,14 @@ import errno
 import os
 import re
 import signal
+import struct
 import sys
 import time
 from contextlib import suppress
 from pathlib import Path
 from threading import Thread
 from typing import Final
+from weakref import WeakSet, finalize
 
 from raftify.concurrency.event_loop import monotonic
 from raftify.errors import StorageError
@@ -49,6 +57,11 @@ _FLAGS: Final[int] = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_BINARY", 0)
 _STEP_BYTES: Final = 16 << 20
 #: The pause after a step, relative to its duration.
 _PAUSE_FACTOR: Final = 3
+#: LMDB adds this suffix to the name of a file for its lock file, which has the table of readers.
+LOCK_SUFFIX: Final = "-lock"
+#: F_OFD_SETLKW, the command of `fcntl` for a lock that belongs to one open file. Python does not
+#: define it on all versions of macOS.
+_SET_OPEN_FILE_LOCK: Final = {"linux": 38, "darwin": 91}.get(sys.platform)
 
 
 def private_opener(path: str | Path, flags: int) -> int:
@@ -92,6 +105,83 @@ def reject_links(directory: Path, names: re.Pattern[str]) -> None:
                     "file or directory itself. To use another disk, mount it, or make the whole "
                     "data directory a link"
                 )
+
+
+class LmdbLocks:
+    """Holds the locks of an open LMDB file, whichever other descriptors this process closes.
+
+    LMDB locks two bytes of its lock file. Byte 0 shows that the file has a user. The byte at the id
+    of a process shows that the readers of this process are alive. This object adds an *open file
+    description lock* on each of them, which other processes see like LMDB's own lock. It does
+    nothing on Windows, where a lock always belongs to one handle.
+
+    Create it after the first read transaction, because LMDB locks the second byte only then.
+
+    Raises:
+        OSError: the lock file of `path` cannot be opened or locked.
+    """
+
+    def __init__(self, path: Path) -> None:
+        self._release: finalize[[int], LmdbLocks] | None = None
+        if sys.platform == "win32" or _SET_OPEN_FILE_LOCK is None:
+            return
+        self._descriptor = private_opener(f"{path}{LOCK_SUFFIX}", os.O_RDWR)
+        self._release = finalize(self, _unlock_and_close, self._descriptor)
+        self._release.atexit = False  # an exit handler can still use the file
+        _lmdb_locks.add(self)
+        # LMDB's lock on the second byte is exclusive, and would block the new one. A shared lock
+        # has the same effect on other processes.
+        fcntl.lockf(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, os.getpid())
+        for offset in (0, os.getpid()):
+            _set_lock(self._descriptor, fcntl.F_RDLCK, offset, 1)
+
+    def release(self) -> None:
+        """Release the locks, directly before the LMDB file is closed. Further calls do nothing."""
+        if self._release is not None:
+            self._release()
+
+    def _forget(self) -> None:
+        """Close the descriptor in a forked process. The parent keeps its locks."""
+        if self._release is not None and self._release.detach():
+            os.close(self._descriptor)
+
+
+_lmdb_locks: Final[WeakSet[LmdbLocks]] = WeakSet()
+
+
+def _forget_lmdb_locks() -> None:
+    """Keep a forked process from holding the locks after the end of its parent."""
+    for locks in [*_lmdb_locks]:
+        locks._forget()
+
+
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_forget_lmdb_locks)
+
+
+def _set_lock(descriptor: int, kind: int, offset: int, length: int) -> None:
+    """Set or remove an open file description lock. A `length` of 0 means all further bytes."""
+    assert sys.platform != "win32"
+    assert _SET_OPEN_FILE_LOCK is not None
+    # The fields of `struct flock` have another order on each system.
+    if sys.platform == "darwin":
+        request = struct.pack("qqihh", offset, length, 0, kind, os.SEEK_SET)
+    else:
+        request = struct.pack("hhqqi0q", kind, os.SEEK_SET, offset, length, 0)
+    try:
+        fcntl.fcntl(descriptor, _SET_OPEN_FILE_LOCK, request)
+    except OSError as error:
+        # Some sandboxes lack these locks. LMDB's own locks must suffice there.
+        if error.errno not in (errno.EINVAL, errno.ENOTSUP):
+            raise
+
+
+def _unlock_and_close(descriptor: int) -> None:
+    assert sys.platform != "win32"
+    # Closing is not sufficient: a process that is just being started has a copy of the descriptor.
+    with suppress(OSError):
+        _set_lock(descriptor, fcntl.F_UNLCK, 0, 0)
+    os.close(descriptor)
 
 
 def remove_file(path: Path) -> None:

@@ -50,9 +50,15 @@ from threading import Lock
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from raftify.concurrency.files import private_opener, reject_links, remove_file, sync_file
+from raftify.concurrency.files import (
+    LOCK_SUFFIX,
+    private_opener,
+    reject_links,
+    remove_file,
+    sync_file,
+)
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.objects.store.lmdb_file import LOCK_SUFFIX, LmdbRecords, Summary
+from raftify.objects.store.lmdb_file import LmdbRecords, Summary
 from raftify.objects.store.records import StoreReader
 
 _CURRENT: Final = "CURRENT"

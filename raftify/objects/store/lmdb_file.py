@@ -23,6 +23,7 @@ syncs of the log would wait for them.
 Invariants:
 
 - `write` is one LMDB transaction, and a reader sees the file as it was when the reader was opened.
+  This also holds if a process that uses the file copies it (`LmdbLocks`).
 - A write continues only the state that the previous write has left. A reader sees no older state.
 - A scan of the whole file ends without an error only if it has returned the records that were
   written. So a snapshot has no wrong record. Other reads can miss a record that a damaged page
@@ -48,11 +49,10 @@ from zlib import crc32
 
 import lmdb
 
-from raftify.concurrency.files import FILE_MODE, private_opener
+from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, LmdbLocks, private_opener
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.records import CLOSED, END, FRAMEWORK, Changes, StoreReader
 
-LOCK_SUFFIX: Final = "-lock"
 #: The maximum number of open readers in all processes.
 _MAX_READERS: Final = 4096
 #: An upper bound for the size of LMDB's lock file, which has the table of these readers.
@@ -122,10 +122,15 @@ class LmdbRecords:
         self._syncing: Thread | None = None
         #: An estimate of the bytes that have changed since the last background sync began.
         self._unsynced_bytes = 0
-        with self._errors("open", StorageError if readonly else StorageFull):
+        kind = StorageError if readonly else StorageFull
+        with self._errors("open", kind), ExitStack() as on_error:
             if not readonly:
                 _allocate_lock_file(Path(f"{path}{LOCK_SUFFIX}"))
             self._environment = _open_environment(path, readonly=readonly)
+            on_error.callback(self._environment.close)
+            with self._environment.begin():
+                self._locks = LmdbLocks(path)
+            on_error.pop_all()
         #: LMDB's statistics after the last write.
         self._stat = self._environment.stat()
 
@@ -260,6 +265,7 @@ class LmdbRecords:
         with self._lock:
             for reader in [*self._readers]:
                 reader.close()
+            self._locks.release()
             self._environment.close()
 
     def damaged(self, problem: str) -> StorageCorrupted:

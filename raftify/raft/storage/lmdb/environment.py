@@ -16,6 +16,7 @@ Invariants:
 
 - A file is open at most once in a process (see `_open_files`). A second attempt raises
   StorageLocked.
+- Other processes see that this one uses the file, also if its program copies it (`LmdbLocks`).
 - The map is not resized or closed during a read transaction. `_map_lock` ensures this, and so
   allows only one read transaction at a time. A write transaction does not take this lock.
 """
@@ -32,7 +33,7 @@ from typing import Final
 
 import lmdb
 
-from raftify.concurrency.files import FILE_MODE, private_opener
+from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, LmdbLocks, private_opener
 from raftify.errors import (
     NotALogDirectory,
     StorageCorrupted,
@@ -47,6 +48,7 @@ from raftify.raft.storage.backend import (
     Transaction,
     disk_space,
     from_os_error,
+    os_errors,
 )
 from raftify.raft.storage.records.format import LOG_DB, META_DB
 
@@ -108,16 +110,24 @@ class LmdbEnvironment:
         self._map_size = map_size
         #: Held during each read transaction, because LMDB can resize the map only without one.
         self._map_lock = threading.Lock()
+        self._locks: LmdbLocks | None = None
         self._absolute_path = _register_open_file(path)
         try:
             if lock and not readonly:
-                _allocate_lock_file(path.with_name(path.name + "-lock"))
+                _allocate_lock_file(path.with_name(path.name + LOCK_SUFFIX))
             self._env = self._open(readonly=readonly, lock=lock)
         except BaseException:
             _open_files.discard(self._absolute_path)
             raise
-        if not readonly:
-            self.reader_check()
+        try:
+            if lock:
+                with self.reading(), os_errors(path, "lock"):
+                    self._locks = LmdbLocks(path)
+            if not readonly:
+                self.reader_check()
+        except BaseException:
+            self.close()
+            raise
 
     def _open(self, *, readonly: bool, lock: bool) -> lmdb.Environment:
         path = self.path
@@ -218,6 +228,8 @@ class LmdbEnvironment:
     def close(self) -> None:
         """Close the file, after a read transaction on another thread has ended."""
         with self._map_lock:
+            if self._locks is not None:
+                self._locks.release()
             self._env.close()
         _open_files.discard(self._absolute_path)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 from contextlib import closing
 from pathlib import Path
@@ -9,10 +10,11 @@ from pathlib import Path
 import pytest
 
 from raftify.core.types import HardState
-from raftify.errors import Compacted, StorageCorrupted, StorageError, Unavailable
+from raftify.errors import Compacted, StorageCorrupted, StorageError, StorageLocked, Unavailable
 from raftify.raft.config import Config
 from raftify.raft.storage import LmdbStorage, LogReader, WriteBatch
 from raftify.raft.storage.backend import Environment, Transaction
+from raftify.raft.storage.lmdb.environment import LmdbEnvironment
 from raftify.raft.storage.records import entry_blocks
 from raftify.raft.storage.records import format as schema
 from raftify.raft.wire.codec import encode_entry
@@ -281,3 +283,38 @@ def test_entries_can_be_replaced_while_they_are_verified(
     assert seen.count(402) == 1
     # The check continued with the new entries, up to the end of the shorter log.
     assert (max(seen) > 501) == (end == 5000)
+
+
+OPEN_AND_LOCK = """
+import sys
+from raftify.errors import StorageLocked
+from raftify.raft.storage import LmdbStorage, LogReader
+
+LogReader.open(sys.argv[1]).close()
+try:
+    LmdbStorage.create(sys.argv[1])
+except StorageLocked:
+    sys.exit(0)
+sys.exit(1)
+"""
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("mistake", ["copy", "second reader"])
+def test_a_node_keeps_its_locks_if_its_program_opens_the_files(
+    tmp_path: Path, mistake: str
+) -> None:
+    """Otherwise the next reader resets LMDB's table of readers and its transaction number."""
+    directory = tmp_path / "log"
+    with closing(make_store(directory)) as storage:
+        if mistake == "copy":
+            shutil.copytree(directory, tmp_path / "copy")
+        else:
+            with pytest.raises(StorageLocked):
+                LogReader.open(directory)
+        environment = storage._env
+        assert isinstance(environment, LmdbEnvironment)
+        with environment.reading():
+            before = environment._env.readers()
+            subprocess.run([*PYTHON, "-c", OPEN_AND_LOCK, str(directory)], check=True)
+            assert environment._env.readers() == before
