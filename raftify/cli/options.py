@@ -117,6 +117,12 @@ def add_address(
         "file $RAFTIFY_PROFILE or ~/.config/raftify/profile.toml)",
     )
     parser.set_defaults(single_address=single)  # for ProfileParser
+    add_connection(parser, timeout=timeout)
+
+
+def add_connection(parser: argparse.ArgumentParser, *, timeout: float) -> None:
+    """Add the options of `add_address` without ADDR, for a command that knows the addresses."""
+    parser.set_defaults(has_connection=True)  # for ProfileParser
     parser.add_argument(
         "--timeout",
         type=positive_seconds,

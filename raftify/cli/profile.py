@@ -88,9 +88,9 @@ def _path_argument(text: str) -> Path:
 class ProfileParser(argparse.ArgumentParser):
     """The parser of the program and of each command. It applies the defaults of this module.
 
-    A command describes itself with `set_defaults`. `add_address` sets `single_address`, and only a
-    command with this value gets defaults. `needs_all_members` marks a command whose list of members
-    has another meaning if one is missing.
+    A command describes itself with `set_defaults`. Only a command with `has_connection` gets
+    defaults, and only one with `single_address` gets a default address. `needs_all_members` marks a
+    command whose list of members has another meaning if one is missing.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -104,22 +104,14 @@ class ProfileParser(argparse.ArgumentParser):
         # The error of argparse for an unknown option would print its value.
         if any(each.partition("=")[0] == "--secret" for each in args):
             self.error("no option takes the secret, because `ps` would show it: use --secret-file")
-        single = self.get_default("single_address")
-        if single is None or {"-h", "--help"} & set(args):
+        if not self.get_default("has_connection") or {"-h", "--help"} & set(args):
             return super().parse_known_args(args, namespace)
         try:
             profile = _read_profile()
         except ConfigError as error:
             self.error(printable(str(error)))
-        at = self._first_positional(args)
-        if os.environ.get(ADDRESS_VARIABLE) or profile.get("address"):
-            self._check_list_of_members(args[at:])
-        if not self._starts_with_address(args[at:]):
-            default = self._default_address(profile, args[at:])
-            # Without a positional argument, insert the address first. At the end, an option with a
-            # list, such as --new, would take it.
-            at = at if at < len(args) else 0
-            args = [*args[:at], default.split(",")[0] if single else default, *args[at:]]
+        if self.get_default("single_address") is not None:
+            args = self._with_address(args, profile)
         parsed, rest = super().parse_known_args(args, namespace)
         # The options take precedence over the variables, and the variables over the profile.
         has_secret = any(map(os.environ.get, SECRET_VARIABLES))
@@ -138,6 +130,21 @@ class ProfileParser(argparse.ArgumentParser):
         for key in profile.keys() - ignored:
             setattr(parsed, key, getattr(parsed, key) or profile[key])
         return parsed, rest
+
+    def _with_address(self, args: list[str], profile: dict[str, Any]) -> list[str]:
+        """Return `args` with the default address inserted, unless they have an address."""
+        at = self._first_positional(args)
+        if os.environ.get(ADDRESS_VARIABLE) or profile.get("address"):
+            self._check_list_of_members(args[at:])
+        if self._starts_with_address(args[at:]):
+            return args
+        default = self._default_address(profile, args[at:])
+        if self.get_default("single_address"):
+            default = default.split(",")[0]
+        # Without a positional argument, insert the address first. At the end, an option with a
+        # list, such as --new, would take it.
+        at = at if at < len(args) else 0
+        return [*args[:at], default, *args[at:]]
 
     def _check_list_of_members(self, args: list[str]) -> None:
         """Exit if the first of `args` can be ADDR or the first member of a list.

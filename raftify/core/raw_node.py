@@ -480,6 +480,11 @@ class RawNode:
         return self.raft.raft_log.last_index()
 
     @property
+    def last_term(self) -> int:
+        """The term of the last entry. It may not be persisted yet."""
+        return self.raft.raft_log.last_term()
+
+    @property
     def uncommitted_size(self) -> int:
         """The bytes of this leader's uncommitted proposals; 0 if their size has no limit."""
         return self.raft.uncommitted_size()

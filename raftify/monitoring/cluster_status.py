@@ -233,6 +233,12 @@ class Observations:
         """Return the latest reports, also those of non-members and of other clusters."""
         return [result for _, result in self._results.values() if isinstance(result, NodeReport)]
 
+    def all_errors(self) -> dict[str, RaftifyError]:
+        """Return the error of each address whose latest call has failed."""
+        return {
+            a: error for a, (_, error) in self._results.items() if isinstance(error, RaftifyError)
+        }
+
     def time_of(self, report: NodeReport) -> float:
         """Return when one of the current reports arrived."""
         return next(time for time, result in self._results.values() if result is report)

@@ -466,6 +466,7 @@ class DiscoveryAnswer:
         leader_id: id of the leader, or 0.
         leader_address: address of the leader, or an empty string.
         membership: empty if the node has received none.
+        is_unused: the node's cluster was recovered or restored, and has had no leader yet.
 
     Store ids are replaced by their fingerprints, unless a new member needs its first membership.
     """
@@ -477,6 +478,7 @@ class DiscoveryAnswer:
     leader_id: int = 0
     leader_address: str = ""
     membership: Membership = field(default_factory=Membership)
+    is_unused: bool = False
 
 
 class Address(str):

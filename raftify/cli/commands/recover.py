@@ -12,14 +12,17 @@ index is 4. After `recover`, node 1 is the only voter, its commit index is 7, an
 The command also accepts a copied directory. If a node has already moved the copied log to `old-N`
 and has no entries since, the command shows that log, and moves it back after the confirmation.
 
-The command sees no other machine. `survivor` (`repair/new_cluster.py`) checks that the majority is
-lost, and selects the node. Its input comes from `recover --last-entry`, which only prints a
-`LogSummary`.
+After the confirmation, the command asks the members in the log (`check_members`). A member that
+does not answer counts as lost, so a stopped node with a newer log is not found. For that,
+`survivor` (`repair/new_cluster.py`) compares the logs of all machines. Its input comes from
+`recover --last-entry`, which only prints a `LogSummary`.
 
 Invariants:
 
 - The log of a running node is never recovered, because that node has locked the directory.
 - No log is moved and no cluster is created without the answer "yes" or the option `--yes`.
+- Without `--force`, no cluster is created if a member has a leader or a newer log, if a member
+  refuses to answer, or if `RecordStorage.recover` finds the data wrong or damaged.
 - The command can be repeated, also after a crash.
 - The file `CONFLICT`, which prevents the start of `serve`, is deleted only after the recovery.
 """
@@ -33,7 +36,7 @@ from pathlib import Path
 from typing import Final
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_command, with_port
+from raftify.cli.options import Commands, add_command, add_connection, with_port
 from raftify.cli.output import (
     key_value_table,
     make_console,
@@ -42,6 +45,7 @@ from raftify.cli.output import (
     print_warning,
 )
 from raftify.cli.repair.directory import LogSummary, last_log_set_aside, last_term_of
+from raftify.cli.repair.new_cluster import check_members
 from raftify.errors import NotALogDirectory, Rejected, StorageError
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.peers import Membership, reachable_address
@@ -75,7 +79,8 @@ def add_recover(commands: Commands) -> None:
         _recover,
         details="DATA_DIR is the log directory of a stopped survivor. The node keeps its id and "
         "all data, and becomes the only member. The command also repairs a copied log directory, "
-        "and a log whose term was raised by an attack. It can be repeated.",
+        "and a log whose term was raised by an attack. It can be repeated. It first asks the "
+        "members, and fails if one has a leader or a newer log, or refuses the credentials.",
     )
     recover.add_argument("path", type=Path, metavar="DATA_DIR", help="log directory of the node")
     recover.add_argument(
@@ -89,6 +94,12 @@ def add_recover(commands: Commands) -> None:
         action="store_true",
         help="do not ask whether all other members are permanently stopped",
     )
+    recover.add_argument(
+        "--force",
+        action="store_true",
+        help="do not ask the members, and accept a state that has diverged or is damaged",
+    )
+    add_connection(recover, timeout=5)
     recover.add_argument(
         "--last-entry",
         action="store_true",
@@ -116,7 +127,11 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
                 _print_log(before)
             if not arguments.yes:
                 _confirm()
-        storage.recover(address)
+        if not arguments.force:
+            # After the confirmation, because that can take long, and a member can start meanwhile.
+            index = storage.last_index()
+            check_members(arguments, storage.membership(), storage.term(index), index)
+        storage.recover(address, force=arguments.force)
         # This log now defines the cluster, so it no longer contradicts the log of a leader.
         (path / CONFLICT_FILE).unlink(missing_ok=True)
         after = _describe_storage(storage)
@@ -161,6 +176,8 @@ def _ask_about_log_set_aside(arguments: argparse.Namespace, old: Path) -> None:
     # `take_back_log` deletes the current log, so no node may add entries to it in the meantime.
     lock = DirectoryLock(arguments.path / LOCK_FILE)
     try:
+        if _log_to_take_back(arguments.path) != old:
+            raise Rejected(f"a node has just written to {arguments.path}: repeat the command")
         if not arguments.raw:
             try:
                 with LogReader.open(old) as reader:

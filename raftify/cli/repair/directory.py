@@ -42,10 +42,12 @@ from raftify.raft.storage.backend import LOG_NAMES, os_errors, sync_directory
 from raftify.raft.storage.records.directory import (
     CONFLICT_FILE,
     LOCK_FILE,
+    SNAPSHOT_DIRECTORY,
     DirectoryLock,
     is_possibly_locked,
     logs_set_aside,
 )
+from raftify.raft.storage.restart_files import DIVERGED_FILE
 
 
 class LoggedMember(NamedTuple):
@@ -102,6 +104,7 @@ class LogSummary:
         is_running: a process has locked the directory, or that cannot be excluded. It is always
             False without data.
         voters: the result of `voter_sets`.
+        has_diverged: the node's state has differed from that of the other members.
     """
 
     term: int = 0
@@ -112,6 +115,7 @@ class LogSummary:
     is_running: bool = False
     voters: Sequence[Sequence[LoggedMember]] = ()
     learners: Sequence[LoggedMember] = ()
+    has_diverged: bool = False
 
     @classmethod
     def of(cls, path: Path) -> LogSummary:
@@ -130,6 +134,7 @@ class LogSummary:
                         is_running=_is_locked(path),
                         voters=voter_sets(log.membership),
                         learners=_members(log.membership, log.membership.conf_state.learners),
+                        has_diverged=(directory / SNAPSHOT_DIRECTORY / DIVERGED_FILE).exists(),
                     )
         return cls()
 
@@ -151,12 +156,13 @@ class LogSummary:
             )
             uid = str(values["cluster_uid"])
             is_running = values["is_running"] is not False
+            has_diverged = values["has_diverged"] is not False
         except (ValueError, TypeError, KeyError):
             raise Rejected(
                 f"{source} is not the output of `recover --last-entry --json`, so this log is "
                 "unknown: repeat that command"
             ) from None
-        return cls(term, index, node_term, node_id, uid, is_running, voters, learners)
+        return cls(term, index, node_term, node_id, uid, is_running, voters, learners, has_diverged)
 
 
 def _is_empty(path: Path) -> bool:

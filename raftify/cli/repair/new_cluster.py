@@ -1,13 +1,14 @@
 """`survivor` and `check-restore`: the checks before `recover` and `restore` replace a cluster.
 
-`recover` and `restore` see only one directory. They cannot know whether the old cluster still
-works, or whether another machine has newer writes. A mistake would create a second cluster or
-discard acknowledged writes. The checks in this module look at all machines, and change nothing.
+`recover` and `restore` change only one directory. If the old cluster still works, or another
+machine has newer writes, they would create a second cluster or discard acknowledged writes. The
+checks in this module change nothing. `recover` itself calls `check_members`, which can only ask the
+nodes that run. `survivor` and `check-restore` also look at the disks of stopped nodes.
 
-They have two sources. The operator collects a `LogSummary` from each machine in a file with the
-machine's name (LOG), with any tool for remote commands. The checks also poll the nodes that run.
-Neither source can tell a lost disk from one that is only unmounted or unreachable, so the operator
-must name the lost machines in `--lost`.
+These two commands have two sources. The operator collects a `LogSummary` from each machine in a
+file with the machine's name (LOG), with any tool for remote commands. They also poll the nodes that
+run. Neither source can tell a lost disk from one that is only unmounted or unreachable, so the
+operator must name the lost machines in `--lost`.
 
 Example: of the voters a to e, only a and b are left. The log of a ends at index 9 in term 2, and
 that of b at index 5 in term 3. `survivor --lost c d e` prints b, which would also win an election
@@ -44,8 +45,9 @@ from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_address, add_command, log_index, open_poller
 from raftify.cli.output import ProgressReport, print_result, print_warning
 from raftify.cli.repair.directory import LoggedMember, LogSummary, voter_sets
-from raftify.errors import ConfigError, Rejected
-from raftify.raft.peers import fingerprint
+from raftify.errors import ConfigError, DeadlineExceeded, PeerUnreachable, RaftifyError, Rejected
+from raftify.errors.reasons import ErrorReason
+from raftify.raft.peers import Membership, fingerprint
 from raftify.raft.storage.history.backup_file import VerifiedBackup, read_backup
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.wire.report import NodeReport
@@ -112,8 +114,11 @@ def _read_logs(paths: Sequence[Path]) -> Logs:
 
 
 def _newest(logs: Logs) -> str:
-    """Return the machine whose last entry has the highest term, and then the highest index."""
-    return max(logs, key=lambda name: (logs[name].term, logs[name].index))
+    """Return the machine whose last entry has the highest term, and then the highest index.
+
+    Among equal logs, a machine with a correct state is preferred.
+    """
+    return max(logs, key=lambda n: (logs[n].term, logs[n].index, not logs[n].has_diverged))
 
 
 class _Answers(NamedTuple):
@@ -125,10 +130,18 @@ class _Answers(NamedTuple):
     #: The reports of the nodes that still answer. Only these reports can show that there is no
     #: leader, because a silent node can have found a leader after its last report.
     current: list[NodeReport]
+    #: By address: the error of a node that runs, but gives no report. It can have a leader.
+    refusals: dict[str, RaftifyError]
 
 
-def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> _Answers:
-    """Poll the nodes at ADDR and at `others` until it is known whether they have a leader.
+def _is_unreachable(error: RaftifyError) -> bool:
+    """Return True if no node has answered. A node refuses a certificate by ending the handshake."""
+    is_silent = isinstance(error, PeerUnreachable | DeadlineExceeded)
+    return is_silent and error.reason is not ErrorReason.CLOSED_IN_TLS_HANDSHAKE
+
+
+def _ask(arguments: argparse.Namespace, addresses: Iterable[str]) -> _Answers:
+    """Poll the nodes at `addresses` until it is known whether they have a leader.
 
     One poll can mislead in two ways. A working cluster has no leader during an election, so "no
     leader" must last for `--timeout` seconds. A leader that has lost its majority steps down only
@@ -138,7 +151,6 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> _Answers:
     """
 
     async def ask() -> _Answers:
-        addresses = [*arguments.addresses, *others]
         now = asyncio.get_running_loop().time
         async with open_poller(arguments, [*dict.fromkeys(addresses)], arguments.timeout) as poller:
             await poller.status()
@@ -152,7 +164,9 @@ def _ask(arguments: argparse.Namespace, others: Iterable[str] = ()) -> _Answers:
                 last_leader = now() if has_leader else last_leader
                 deadline = (start if has_leader else last_leader) + arguments.timeout
                 if not reports or now() >= deadline or _majority_has_leader(reports):
-                    return _Answers(reports, current)
+                    errors = poller.observations.all_errors().items()
+                    refusals = {at: error for at, error in errors if not _is_unreachable(error)}
+                    return _Answers(reports, current, refusals)
                 await asyncio.sleep(0.1)
 
     return asyncio.run(ask())
@@ -207,6 +221,42 @@ def _check_lost(logs: Logs, lost: Sequence[str], others: Iterable[LoggedMember] 
         )
 
 
+def check_members(
+    arguments: argparse.Namespace, membership: Membership, term: int, index: int
+) -> None:
+    """Raise Rejected if a running member shows that this log must not be recovered.
+
+    The log has `membership`, and ends at `index` in `term`. Its own address is asked, too, because
+    the log can be a copy of a node that still runs. A node without data is ignored.
+    """
+    answers = _ask(arguments, [peer.address for peer in membership.peers.values()])
+    objections = [
+        f"it is unknown whether {address} has a leader or a newer log ({error})"
+        for address, error in sorted(answers.refusals.items())
+    ]
+    for report in answers.reports:
+        if report.cluster_fingerprint != fingerprint(membership.cluster_uid):
+            objections.append(
+                f"the node at {report.address} belongs to another cluster, which may have been "
+                "recovered from this one"
+            )
+        elif report.leader_id:
+            objections.append(f"the member at {report.address} has a leader")
+        elif (_last_term(report), report.last_index) > (term, index):
+            objections.append(f"the member at {report.address} has a newer log")
+    if objections:
+        raise Rejected(
+            f"{'; '.join(objections)}. A recovery here can lose acknowledged writes. If a majority "
+            "has its data, only start this node. Otherwise stop all nodes, and recover the one "
+            "that `raftify-cli survivor` prints. To continue with this log anyway, add --force"
+        )
+
+
+def _last_term(report: NodeReport) -> int:
+    """Return the term of a node's last entry. If that is unknown, its own term is the limit."""
+    return report.term if report.last_term is None else report.last_term
+
+
 def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     """Print the machine with the newest log. Raise Rejected unless `recover` is safe there."""
     logs = _read_logs(arguments.logs)
@@ -222,7 +272,7 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         )
     # Learners are included, because a learner can have the newest log.
     members = [member for each in (*newest.voters, newest.learners) for member in each]
-    answers = _ask(arguments, (member.address for member in members))
+    answers = _ask(arguments, [*arguments.addresses, *(member.address for member in members)])
     _check_no_leader(logs, answers)
     compared = {log.node_id for log in with_data.values()}
     if omitted := [report.address for report in answers.reports if report.node_id not in compared]:
@@ -246,7 +296,7 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     with ProgressReport() as progress:
         backup = read_backup(arguments.path, progress.step("verifying"))
     header = backup.header
-    answers = _ask(arguments)
+    answers = _ask(arguments, arguments.addresses)
     objections = []
     # If no machine has data, only the backup names the voters.
     sets = logs[_newest(logs)].voters or voter_sets(header.snapshot.membership)
@@ -299,9 +349,7 @@ def _check_nothing_is_newer(
     for report in reports:
         cluster = report.cluster_fingerprint
         name = names.get((cluster, report.node_id), report.address)
-        # No entry has a higher term than its node.
-        term = report.term if report.last_term is None else report.last_term
-        found.append((name, cluster, term, report.last_index))
+        found.append((name, cluster, _last_term(report), report.last_index))
     own = fingerprint(backup.header.snapshot.membership.cluster_uid)
     objections = []
     if others := {name for name, cluster, _, _ in found if cluster != own}:

@@ -349,7 +349,8 @@ class EndpointTracker:
         if self._cluster_id and name and name != self._cluster_id:
             return f"a node of cluster {name!r}, not cluster {self._cluster_id!r}"
         if self._cluster_uid and uid and uid != self._cluster_uid:
-            if self._cluster_uid in view.membership.predecessor_uids:
+            is_preferred = self._successor is None or view.leader_id
+            if is_preferred and self._cluster_uid in view.membership.predecessor_uids:
                 self._successor = view
             return (
                 f"a node of another cluster with the same name {name!r}: its unique id is {uid}, "
@@ -370,9 +371,10 @@ class EndpointTracker:
         """Change to the cluster that was recovered from the client's cluster.
 
         The client asks only addresses that it uses already. At another address there could be a
-        copy, which an operator started for a test.
+        copy, which an operator started for a test. The client also waits until the new cluster has
+        a leader, because the old cluster can continue until then, and the client cannot go back.
         """
-        if self._successor is not None:
+        if self._successor is not None and self._successor.leader_id:
             membership = self._successor.membership
             self._bind(self._cluster_id, membership.cluster_uid)
             self._membership = membership

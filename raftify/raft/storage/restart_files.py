@@ -31,7 +31,7 @@ STOP_SUFFIX: Final = ".stop"
 #: The index and the term of the last entry in the state, the checksum of the file, and the digest
 #: of the state, if it has one.
 _STOP_NAME: Final = re.compile(r"(\d{1,20})-(\d{1,20})-([0-9a-f]{8})([0-9a-f]{32}|)\.stop")
-_DIVERGED_NAME: Final = "DIVERGED"
+DIVERGED_FILE: Final = "DIVERGED"
 
 
 def checksum_in_name(name: str) -> int | None:
@@ -90,17 +90,17 @@ class RestartFiles:
 
     def has_diverged(self) -> bool:
         """Return True if the state has differed from the agreed one, and was not repaired since."""
-        return _DIVERGED_NAME in self._names()
+        return DIVERGED_FILE in self._names()
 
     def set_diverged(self, *, has_diverged: bool) -> None:
         """Create or delete the file `DIVERGED`, and sync the directory."""
         if has_diverged == self.has_diverged():
             return
-        with os_errors(self.path / _DIVERGED_NAME, "change"):
+        with os_errors(self.path / DIVERGED_FILE, "change"):
             if has_diverged:
-                self._directory.create(_DIVERGED_NAME).close()
+                self._directory.create(DIVERGED_FILE).close()
             else:
-                self._directory.remove(_DIVERGED_NAME)
+                self._directory.remove(DIVERGED_FILE)
         self._directory.sync()
 
     def _names(self) -> list[str]:

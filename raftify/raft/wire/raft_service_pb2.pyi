@@ -474,7 +474,7 @@ class DiscoverRequest(_message.Message):
     def __init__(self, address: _Optional[str] = ..., cluster_uid: _Optional[str] = ..., store_id: _Optional[str] = ...) -> None: ...
 
 class DiscoverResponse(_message.Message):
-    __slots__ = ("process_id", "node", "is_new", "planned_uid", "leader_id", "leader_address", "membership")
+    __slots__ = ("process_id", "node", "is_new", "planned_uid", "leader_id", "leader_address", "membership", "is_unused")
     PROCESS_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     IS_NEW_FIELD_NUMBER: _ClassVar[int]
@@ -482,6 +482,7 @@ class DiscoverResponse(_message.Message):
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MEMBERSHIP_FIELD_NUMBER: _ClassVar[int]
+    IS_UNUSED_FIELD_NUMBER: _ClassVar[int]
     process_id: str
     node: Peer
     is_new: bool
@@ -489,7 +490,8 @@ class DiscoverResponse(_message.Message):
     leader_id: int
     leader_address: str
     membership: Membership
-    def __init__(self, process_id: _Optional[str] = ..., node: _Optional[_Union[Peer, _Mapping]] = ..., is_new: bool = ..., planned_uid: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ...) -> None: ...
+    is_unused: bool
+    def __init__(self, process_id: _Optional[str] = ..., node: _Optional[_Union[Peer, _Mapping]] = ..., is_new: bool = ..., planned_uid: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., is_unused: bool = ...) -> None: ...
 
 class SetPeersRequest(_message.Message):
     __slots__ = ("peers", "timeout_ms")

@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftify.errors import NoLeader, PeerRejected
+from raftify.errors import DeadlineExceeded, NoLeader, PeerRejected
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.cluster import virtual_time
@@ -105,6 +105,28 @@ async def test_a_client_follows_a_recovered_cluster(cluster: SimulatedCluster[Ta
         cluster.nodes[2].start()
         assert await client.propose(b"after") == b"after:1"
         assert tally(cluster.nodes[2]).order == ["before", "after"]
+
+
+@simulated(invariants=False)
+async def test_a_client_stays_in_its_cluster_if_the_recovery_was_a_mistake(
+    cluster: SimulatedCluster[Tally],
+) -> None:
+    """The old members continue. For some time, the client reaches only the recovered node."""
+    async with cluster.client(name="client") as client:
+        await client.propose(b"before")
+        await cluster.converge()
+        cluster.nodes[2].crash()
+        await client.session().propose(b"acknowledged")
+        recover(cluster.nodes[2])
+        cluster.nodes[2].start()
+        others = [cluster.nodes[1], cluster.nodes[3]]
+        for node in others:
+            cluster.network.cut("client", node.name, both_ways=True)
+        with pytest.raises((NoLeader, DeadlineExceeded)):
+            await client.read_index(timeout=20)
+        for node in others:
+            cluster.network.reconnect("client", node.name)
+        assert await client.propose(b"acknowledged", timeout=30) == b"acknowledged:2"
 
 
 @simulated(invariants=False)

@@ -7,7 +7,7 @@ import json
 import os
 import shutil
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -17,13 +17,14 @@ import pytest
 
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE, main
 from raftify.cli.repair.directory import LogSummary
-from raftify.core.types import Entry, EntryType, HardState
+from raftify.core.types import Entry, EntryType, HardState, Snapshot
 from raftify.errors import InvariantViolation, StorageError, StorageLocked
 from raftify.raft.peers import Membership, Peer, Peers
 from raftify.raft.storage import LogReader, StoreIdentity
 from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.storage.records.directory import has_log_set_aside, set_aside_log, take_back_log
+from raftify.raft.wire.records import SnapshotDescriptor
 from tests.tools.cli.log_directories import (
     ADDRESSES,
     OpenStorage,
@@ -35,6 +36,13 @@ from tests.tools.cli.log_directories import (
 )
 
 Capture = pytest.CaptureFixture[str]
+
+
+@pytest.fixture(autouse=True)
+def _no_member_runs() -> Iterator[None]:
+    """The logs have fixed ports, which other programs can use. See also `test_repair.py`."""
+    with patch("raftify.cli.commands.recover.check_members"):
+        yield
 
 
 def _rocksdb(path: Path, *arguments: Any) -> Any:
@@ -240,6 +248,34 @@ def test_a_copy_keeps_the_snapshots_of_a_newer_log(tmp_path: Path) -> None:
     (newer := copy / "snapshots" / "newer.snapshot").write_bytes(b"state")
     open_storage(copy).close()
     assert newer.exists()
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("DIVERGED", "has differed from that of the other members"),
+        ("newer.snapshot", "does not belong to the log"),
+        ("8-3-00000000.stop", "does not belong to the log"),
+        ("own.snapshot", "is corrupted"),
+    ],
+)
+def test_wrong_data_is_recovered_only_with_force(
+    tmp_path: Path, capsys: Capture, name: str, message: str
+) -> None:
+    create_survivor(original := tmp_path / "original")
+    with closing(open_storage(original)) as storage:
+        sink = storage.create_snapshot_sink("own")
+        sink.write(b"state")
+        descriptor = SnapshotDescriptor(*sink.finish(), storage.membership())
+        metadata = replace(storage.latest_snapshot().metadata, index=4, term=2)
+        storage.save_snapshot(Snapshot(descriptor.encode(), metadata))
+    copy = shutil.copytree(original, tmp_path / "copy")
+    (copy / "snapshots" / name).write_bytes(b"other")
+    assert main(["recover", str(copy), "--yes"]) == EXIT_USAGE
+    assert message in capsys.readouterr().err
+    summary = LogSummary.of(copy)
+    assert (summary.cluster_uid, summary.has_diverged) == ("old", name == "DIVERGED")
+    assert recover_json(capsys, copy, "--force")["predecessor_uids"] == ["old"]
 
 
 def test_the_command_can_be_repeated_after_a_crash(

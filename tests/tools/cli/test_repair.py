@@ -21,7 +21,7 @@ from raftify.raft.peers import fingerprint
 from raftify.raft.wire.report import NodeReport
 from raftify.testing.simulation.loop import SimulatedLoop
 from tests.support.reports import degraded, event, report
-from tests.tools.cli.log_directories import create_survivor, open_storage, sample
+from tests.tools.cli.log_directories import ADDRESSES, create_survivor, open_storage, sample
 
 Nodes = dict[str, NodeReport]
 Run = Callable[..., tuple[int, str]]
@@ -223,6 +223,39 @@ def test_a_failed_remote_command_is_not_an_empty_disk(run: Run, content: str) ->
     Path("b").write_text(content)
     code, output = run("survivor a:1 b LOGS --lost b c", {}, a=log(1))
     assert (code, "this log is unknown" in output) == (1, True)
+
+
+def member(**changes: object) -> Nodes:
+    """Return node 2 of `create_survivor`, by default without a leader and with an equal log."""
+    values = {"leader_id": 0, "last_term": 3, "last_index": 7, "address": ADDRESSES[2], **changes}
+    return {ADDRESSES[2]: node(2, **values)["b:1"]}
+
+
+@pytest.mark.parametrize(
+    ("nodes", "message"),
+    [
+        ({}, ""),
+        (member(), ""),
+        (member(last_term=2, last_index=20), ""),
+        (member(last_index=0, cluster_fingerprint=""), ""),
+        (member(leader_id=3), "127.0.0.1:7172 has a leader"),
+        (member(last_index=8), "127.0.0.1:7172 has a newer log"),
+        (member(last_term=4, last_index=6), "127.0.0.1:7172 has a newer log"),
+        (member(cluster_fingerprint="new"), "127.0.0.1:7172 belongs to another cluster"),
+    ],
+)
+def test_recover_asks_the_members(run: Run, nodes: Nodes, message: str) -> None:
+    create_survivor(Path("data").absolute())
+    code, output = run("recover data --yes", nodes)
+    assert (code, message in output) == (bool(message), True)
+    assert (LogSummary.of(Path("data")).cluster_uid == "old") == bool(message)
+    assert run("recover data --yes --force", nodes)[0] == 0
+
+
+def test_the_survivor_with_a_correct_state_is_preferred(run: Run) -> None:
+    voters = [[*VOTERS, LoggedMember(4, "d", "d:1"), LoggedMember(5, "e", "e:1")]]
+    a, b = log(1, voters=voters, has_diverged=True), log(2, voters=voters)
+    assert run("survivor a:1 LOGS --lost c d e", {}, a=a, b=b) == (0, "b\n")
 
 
 RESTORE = "check-restore a:1 backup LOGS --history history --lost a b"

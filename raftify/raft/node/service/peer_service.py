@@ -153,6 +153,9 @@ class PeerServiceImpl:
             # The caller tries again soon. Meanwhile this node asks the caller about its cluster.
             self._discovery.record_caller(handshake.from_address, handshake.cluster_uid)
             raise NodeStopped("this node is new and looks for its cluster")
+        if handshake.cluster_uid in membership.predecessor_uids:
+            # The old cluster may still work. This node must find that out before it leads.
+            self._discovery.record_caller(handshake.from_address, handshake.cluster_uid)
         check_cluster_uid(handshake.cluster_uid, self._state.cluster_uid, identity.cluster_id)
         if handshake.to_id not in (0, identity.node_id):
             raise PeerRejected(

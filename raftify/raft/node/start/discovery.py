@@ -45,7 +45,7 @@ from raftify.errors import ConfigError, PeerRejected, PermissionDenied, RaftifyE
 from raftify.raft.config.tls import MACHINE_NAME
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import DiscoveryAnswer, Peer, Peers, fingerprint, reachable_address
-from raftify.raft.storage.log_state import BOOTSTRAP_INDEX
+from raftify.raft.storage.log_state import BOOTSTRAP_INDEX, RECOVERY_TERM_STEP
 from raftify.raft.transport.interface import RemoteNode
 from raftify.raft.transport.protocol.handshake import is_same_secret
 
@@ -184,6 +184,7 @@ class Discovery:
             leader_id=state.leader_id,
             leader_address=state.leader_address,
             membership=membership,
+            is_unused=self.is_unused(),
         )
 
     def has_this_machine(self, answer: DiscoveryAnswer) -> bool:
@@ -212,6 +213,16 @@ class Discovery:
             and HardState(raw.term, raw.vote, 0) == HardState()
             and (bool(self._settings.addresses) or not self._state.joining_cluster_uid)
         )
+
+    def is_unused(self) -> bool:
+        """Return True if this node's cluster was recovered or restored, and has had no leader yet.
+
+        A recovery raises the node's term far above that of its last entry. The first leader then
+        appends an entry of its term.
+        """
+        raw = self._raw
+        is_recovered = bool(self._state.membership.predecessor_uids)
+        return is_recovered and raw.term >= raw.last_term + RECOVERY_TERM_STEP
 
     def is_searching(self) -> bool:
         """Return True if this new node looks for its cluster. It accepts no Raft messages then."""

@@ -110,7 +110,7 @@ def restore_backup(
         finally:
             sink.abort()
         _record_lost_clusters(storage, header, earlier_restores)
-        storage.recover(address)
+        storage.recover(address, force=True)  # `read_backup` has just checked the data
         return storage.membership()
 
 

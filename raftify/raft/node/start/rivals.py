@@ -23,11 +23,12 @@ Invariants:
   cluster has one voter, or the node lists only itself, an answer from another address is also
   trusted. The cluster in that answer must contain this machine.
 - After a restart, the only voter of a cluster leads only when it has waited 1.5 s for calls of
-  another cluster, if its settings have addresses.
+  another cluster, if its settings have addresses or if it was just recovered.
 - A node may lead again when the other cluster is no longer a rival. The only voter of a cluster may
   not until its restart, unless the rival was a predecessor.
 - The node stops with an error if its cluster is the predecessor of a cluster that answers at the
-  address of a member.
+  address of a member, and that has had a leader. Before that, the new cluster has no writes, and
+  can be a mistake: the old members continue, and are its rival until an operator stops them.
 """
 
 from __future__ import annotations
@@ -69,7 +70,10 @@ class Rivals:
         self._on_failed = on_failed
         #: The UIDs of other clusters that were reported, but do not stop this node from leading.
         self._reported_clusters: set[str] = set()
-        if settings.addresses and state.membership.conf_state.voters == (state.node_id,):
+        #: The UID of the last reported cluster that was recovered from this one, but is unused.
+        self._reported_successor = ""
+        is_alone = state.membership.conf_state.voters == (state.node_id,)
+        if is_alone and (settings.addresses or discovery.is_unused()):
             state.rival_uid = _UNKNOWN
 
     def has_rival(self) -> bool:
@@ -169,14 +173,16 @@ class Rivals:
         }
 
     def _check_successor(self, answers: Mapping[str, DiscoveryAnswer], own_uid: str) -> None:
-        """Stop if `raftify-cli recover` has created a new cluster from this node's cluster.
+        """Stop if `raftify-cli recover` has replaced this node's cluster by one that was in use.
 
         Only the address of a member proves it: a copy of a data directory can be recovered on any
         machine, and can claim any address.
         """
         for peer in self._state.membership.peers.values():
             answer = answers.get(peer.address)
-            if answer is not None and own_uid in answer.membership.predecessor_uids:
+            if answer is None or own_uid not in answer.membership.predecessor_uids:
+                continue
+            if not answer.is_unused:
                 self._on_failed(
                     PeerRejected(
                         f"the cluster of {self._state.label} was recovered at "
@@ -185,3 +191,11 @@ class Rivals:
                     )
                 )
                 return
+            if self._reported_successor != answer.membership.cluster_uid:
+                self._reported_successor = answer.membership.cluster_uid
+                self._logger.error(
+                    "the node at %s was recovered or restored as a new cluster, but %s of the old "
+                    "cluster still runs. If that was a mistake, start that node with an empty "
+                    "directory. Otherwise stop all old members",
+                    peer.address, self._state.label,
+                )  # fmt: skip

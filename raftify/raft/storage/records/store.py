@@ -85,6 +85,7 @@ from raftify.raft.storage.records.directory import LogDirectory
 from raftify.raft.storage.records.entry_cache import EntryCache
 from raftify.raft.storage.records.origin import existing_origins
 from raftify.raft.storage.records.tail import Tail
+from raftify.raft.storage.recoverable import check_recoverable
 from raftify.raft.storage.restart_files import RestartFiles
 from raftify.raft.wire.codec import encode_entries
 from raftify.raft.wire.records import SnapshotSink
@@ -423,7 +424,7 @@ class RecordStorage(StableStorage):
             self._commit(LogChange(view.state), meta)
             self._store_ids = store_ids
 
-    def recover(self, address: str = "") -> None:
+    def recover(self, address: str = "", *, force: bool = False) -> None:
         """Continue the cluster with this node as its only member, in one transaction.
 
         Use it after the permanent loss of the majority, or after an attack has raised the term. The
@@ -431,11 +432,16 @@ class RecordStorage(StableStorage):
         committed. The cluster gets a new unique id, so that the old members cannot take part. A
         copied store gets a new store id, and no longer counts as a copy.
 
+        This method contacts no node; `raftify-cli recover` does. If the old cluster still works,
+        the recovered node finds it at its start, and does not lead.
+
         Args:
             address: new `host:port` of the node; by default the address in the membership.
+            force: do not check the data, which becomes the only copy; see `check_recoverable`.
 
         Raises:
-            StorageError: the membership does not contain this node, and `address` is empty.
+            StorageError: the membership does not contain this node, and `address` is empty. Or the
+                data is wrong or damaged, and `force` is False.
         """
         with self._write_lock:
             view = self._initialized()
@@ -443,6 +449,8 @@ class RecordStorage(StableStorage):
             assert identity is not None
             if self._was_copied:
                 identity = replace(identity, store_id=self._files.make_id(16))
+            if not force:
+                check_recoverable(self, self._files, was_copied=self._was_copied)
             own = recovered_peer(view.state.membership, identity, address)
             last_term = self.term(view.state.last_index)
             entries = self._entries_with_high_terms()

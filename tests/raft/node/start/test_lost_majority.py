@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 from pathlib import Path
 
@@ -34,14 +35,14 @@ async def lose_majority(cluster: LocalCluster) -> LocalNode:
     return leader
 
 
-def recover(path: Path) -> None:
-    assert main(["recover", str(path), "--yes"]) == 0
+async def recover(path: Path, *options: str) -> int:
+    return await asyncio.to_thread(main, ["recover", str(path), "--yes", *options])
 
 
 async def test_the_survivor_continues_and_others_join(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         survivor = await lose_majority(cluster)
-        recover(survivor.log_dir)
+        assert await recover(survivor.log_dir) == 0
         old_peers = Peers(
             {i: free_address() if i != survivor.id else survivor.address for i in (1, 2, 3)}
         )
@@ -66,6 +67,31 @@ async def test_the_survivor_continues_and_others_join(tmp_path: Path) -> None:
         await leader.raft.propose(b"without the survivor")
 
 
+async def test_an_outdated_member_is_not_recovered_beside_a_working_cluster(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    secret, wrong = tmp_path / "secret", tmp_path / "wrong"
+    for file in (secret, wrong):
+        assert main(["secret", f"--output={file}"]) == 0
+    async with LocalCluster(tmp_path, secret=secret.read_text().strip()) as cluster:
+        await cluster.static(3)
+        await (await cluster.leader()).raft.propose(b"before")
+        await cluster.wait_until_applied()
+        outdated = cluster.nodes[2]
+        await cluster.stop(outdated)
+        await (await cluster.leader()).raft.propose(b"acknowledged")
+        for options, message in (
+            ([f"--secret-file={secret}"], "has a leader. A recovery"),
+            ([f"--secret-file={wrong}"], "has another secret"),
+            ([], "requires a secret"),
+        ):
+            assert await recover(outdated.log_dir, *options) == 1
+            assert message in capsys.readouterr().err
+        restarted = cluster.restart(outdated)
+        await restarted.raft.read_index(timeout=20)
+        assert restarted.machine.order == ["before", "acknowledged"]
+
+
 async def test_a_recovered_copy_does_not_disturb_the_original_cluster(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -82,7 +108,7 @@ async def test_a_recovered_copy_does_not_disturb_the_original_cluster(
         shutil.copytree(stopped.log_dir, tmp_path / "copy")
         cluster.restart(stopped)
         address = free_address()
-        assert main(["recover", str(tmp_path / "copy"), "--yes", "--address", address]) == 0
+        assert await recover(tmp_path / "copy", "--force", "--address", address) == 0
         peers = Peers({i: node.address for i, node in cluster.nodes.items()})
         async with LocalCluster(tmp_path / "test") as other:
             copied = other.start(2, address, tmp_path / "copy", initial_peers=peers)
@@ -112,7 +138,7 @@ async def test_a_copied_log_is_rejected_until_it_is_recovered(tmp_path: Path) ->
                 StorageError, match=f"was copied .* raftify-cli recover {node.log_dir}"
             ):
                 cluster.restart(node)
-        recover(node.log_dir)
+        assert await recover(node.log_dir) == 0
         restored = cluster.restart(node)
         await restored.raft.read_index(timeout=20)
         assert restored.machine.order == ["before"]

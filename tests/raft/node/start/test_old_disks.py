@@ -148,6 +148,33 @@ async def test_old_members_stop_when_they_find_the_recovered_cluster(
     assert await can_write(a)
 
 
+@pytest.mark.parametrize("is_drill", [False, True])
+@with_machines(logger=logging.getLogger("tests.start"))
+async def test_a_working_majority_continues_beside_a_recovered_member(
+    cluster: SimulatedCluster[Journal], is_drill: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The member was only down. With `is_drill`, it lists only its own address."""
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    a.crash()
+    await ready(b, c)
+    assert await can_write(b, "acknowledged")
+    recover(a)
+    if is_drill:
+        set_known([a], [a])
+    a.start()
+    await asyncio.sleep(20)
+    await b.stop()  # an election does not end the old cluster either
+    await start(b)
+    assert await can_write(c)
+    assert not await can_write(a)
+    assert "n1:7000 was recovered or restored as a new cluster" in caplog.text
+    a.crash()
+    a.storage.wipe()
+    await start(a)
+    assert "acknowledged" in a.machine.entries
+
+
 @pytest.mark.parametrize("claims_address", [False, True])
 @with_machines()
 async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(

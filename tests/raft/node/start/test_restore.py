@@ -215,6 +215,7 @@ async def test_old_members_stop_after_a_restore(machines: Machines) -> None:
     await machines.stack.aclose()
     await machines.restore("new", machines.addresses[0])
     new = await machines.start("new", machines.addresses[0])
+    await new.ready(timeout=60)
 
     async def run_old(i: int) -> None:
         other = Machines(machines.path, AsyncExitStack(), machines.cli)
