@@ -31,6 +31,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import traceback
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -131,7 +132,14 @@ class _Stream:
 
     async def _send(self, watch_id: int, revision: int, **fields: Any) -> None:
         header = self._call.header(revision)
-        await self._call.send(pb.WatchResponse(header=header, watch_id=watch_id, **fields))
+        try:
+            await self._call.send(pb.WatchResponse(header=header, watch_id=watch_id, **fields))
+        except BaseException as error:
+            # The exception stays in reference cycles of the tasks and their TaskGroup until the
+            # next garbage collection. Its frames must not keep the large response for that long.
+            del fields
+            traceback.clear_frames(error.__traceback__)
+            raise
 
     async def _create(self, received: pb.WatchCreateRequest) -> None:
         """Start a watch and confirm it, or refuse it with a reason."""

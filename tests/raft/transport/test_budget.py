@@ -226,11 +226,15 @@ async def test_only_32_queries_of_a_caller_are_forwarded_at_a_time(
     assert len(await queries) == 40
 
 
-@pytest.mark.parametrize(("traffic", "growth"), [(200, 200), (100, 200), (200, 100)])
+@pytest.mark.parametrize(
+    ("traffic", "growth", "is_owned"),
+    [(200, 200, True), (100, 200, True), (200, 100, True), (200, 200, False)],
+)
 @virtual_time
 async def test_garbage_is_collected_after_growth_beside_large_messages(
-    monkeypatch: pytest.MonkeyPatch, traffic: int, growth: int
+    monkeypatch: pytest.MonkeyPatch, traffic: int, growth: int, is_owned: bool
 ) -> None:
+    monkeypatch.setattr(watcher, "owns_process", Mock(is_set=lambda: is_owned))
     resident, freed = [50 * MIB], list[bool]()
     monkeypatch.setattr(sockets, "resident_bytes", lambda: resident[0])
     monkeypatch.setattr(sockets, "free_memory", lambda: freed.append(True))
@@ -242,7 +246,7 @@ async def test_garbage_is_collected_after_growth_beside_large_messages(
     resident[0] += growth * MIB
     await asyncio.sleep(10)
     counted.close()
-    assert len(freed) == (traffic == growth)
+    assert len(freed) == (traffic == growth and is_owned)
 
 
 async def test_a_stream_that_waits_to_send_its_status_keeps_no_message() -> None:

@@ -224,6 +224,10 @@ def _end_unused_grpc() -> None:
 
     gRPC shuts down in the background after its last object is freed. A child that is forked during
     that time can never connect.
+
+    This is the only place where raftify runs the garbage collector without `tune_interpreter`. A
+    closed channel stays in reference cycles, and only a collection ends gRPC's threads. It happens
+    only in a fork after the program has closed its last client or node.
     """
     if 0 < len(_closed) == len(_in_use):
         gc.collect()  # for example, the traceback of a closed stream keeps its channel

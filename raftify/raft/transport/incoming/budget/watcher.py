@@ -14,7 +14,8 @@ that gRPC has. The *budget* is the limit for the bytes of all accounts. While th
 3. Garbage. Failed calls leave their messages in reference cycles. The watcher runs the garbage
    collector, and returns free memory to the operating system. It does so if clients have
    transferred more than the budget in large messages, and the process has grown by the budget and
-   by at least a quarter of its size.
+   by at least a quarter of its size. A collection stops the whole program, so the program must
+   have permitted it by `tune_interpreter`, as `raftify-cli serve` does.
 
 For example, the budget is 128 MiB. A client opens 20 streams on one connection, and sends 7 MiB of
 a request on each, but never the last byte. Its account holds nothing. The process grows, so the
@@ -43,6 +44,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
+from raftify.concurrency.event_loop import owns_process
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.channel import STREAM_WINDOW_BYTES
 from raftify.raft.transport.incoming.budget import sockets
@@ -154,7 +156,8 @@ class MemoryWatcher:
         if has_grown or len(self._connections) > 2 * self._known_connections + 64:
             self._resident = resident
             self._limit_incomplete(self._incomplete_bytes(now))
-        self._collect_garbage(resident, now)
+        if owns_process.is_set():
+            self._collect_garbage(resident, now)
 
     def _collect_garbage(self, resident: int, now: float) -> None:
         """Free the messages of failed calls, if the process has grown during large transfers.
