@@ -25,13 +25,13 @@ Invariants:
   the stored arguments of a job, or for a plain dataclass with an `InitVar`.
 - An attribute that is not a field would be lost, so encoding its instance raises Mismatch. The
   value of a `cached_property` is the exception. For the same reason, `check_constant` refuses a
-  mutable class attribute of a record's dataclass with ConfigError.
+  mutable class attribute of a record's class with ConfigError.
 - The order of the fields in the class has no effect on the bytes of a record.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, fields
@@ -295,6 +295,8 @@ class NamedTupleForm(FieldsForm):
 
 
 class DataclassForm(FieldsForm):
+    """A dataclass. A frozen one counts as mutable, too, because `object.__setattr__` changes it."""
+
     def __init__(self, owner: Any, purpose: Purpose) -> None:
         super().__init__(owner, purpose)
         self.types = (owner,)
@@ -305,15 +307,10 @@ class DataclassForm(FieldsForm):
         self._set: Callable[..., None] = setattr if owner.__setattr__ is _set else _set
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
         if purpose is Purpose.RECORD:
-            bases = {name: base for base in reversed(owner.__mro__) for name in vars(base)}
-            for name, base in bases.items():
-                if not (name.startswith(("__", "_abc_")) or name in owner.__dataclass_fields__):
-                    check_constant(base, name, vars(base)[name])
+            _check_class_attributes(owner.__mro__, owner.__dataclass_fields__)
 
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
-        is_frozen = self.owner.__dataclass_params__.frozen
-        self.is_immutable = is_frozen and self._has_immutable_fields
         if self.purpose is Purpose.ARGUMENT:
             self._parameters = signature_of(self.owner).parameters.keys()
             # `validate` runs `__post_init__` by calling the constructor. That is impossible with an
@@ -364,6 +361,10 @@ class ModelForm(FieldsForm):
         self.types = (owner,)
         self._private = private if owner.__private_attributes__ else None
         self.validates = purpose is Purpose.ARGUMENT
+        if purpose is Purpose.RECORD:
+            # pydantic checks the attributes of its models, but not those of their other bases.
+            mixins = [b for b in owner.__mro__ if not hasattr(b, "__pydantic_root_model__")]
+            _check_class_attributes(mixins, {*owner.model_fields, *owner.__private_attributes__})
 
     def take_apart(self, value: Any) -> dict[str, Any]:
         if self._private and value.__pydantic_private__ != (initial := self._private()):
@@ -499,6 +500,14 @@ def _is_volatile(plain: Any) -> bool:
     if type(plain) is dict:
         plain = [*plain.values()]
     return type(plain) is list and any(map(_is_volatile, plain))
+
+
+def _check_class_attributes(bases: Sequence[type], field_names: Container[str]) -> None:
+    """Apply `check_constant` to the attributes of `bases`, a part of a class's MRO."""
+    owners = {name: base for base in reversed(bases) for name in vars(base)}
+    for name, base in owners.items():
+        if not (name.startswith(("__", "_abc_")) or name in field_names):
+            check_constant(base, name, vars(base)[name])
 
 
 def check_constant(owner: type, name: str, value: Any) -> None:

@@ -94,6 +94,10 @@ class Account:
             "class M:\n  y: list = []\n @dataclasses.dataclass\n class R(M): ...\n x: R = R()",
             "M.y is not replicated, because its class is no dataclass",
         ),
+        (
+            "class M:\n  y = []\n class R(M, pydantic.BaseModel): ...\n x: Table[str, R]",
+            "M.y is not replicated",
+        ),
         ("x: 'Missing' = None\nA()", "Missing"),
         ("def __init__(self): ...", "`__init__`"),
         ("x: int = 0\ndataclasses.dataclass(A)()", "cannot have @dataclass"),
@@ -116,7 +120,7 @@ class Account:
     ],
 )
 def test_mistakes_in_a_class(body: str, message: str) -> None:
-    code = f"import copy, csv, dataclasses, functools\nclass A(State):\n {body}"
+    code = f"import copy, csv, dataclasses, functools, pydantic\nclass A(State):\n {body}"
     names = {"State": State, "Table": Table, "command": command, "query": query}
     with pytest.raises(ConfigError, match=message):
         exec(compile(code, "test", "exec", dont_inherit=True), {**names, "__name__": __name__})

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import tracemalloc
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 from random import Random
 from typing import Any, Literal
@@ -233,6 +234,22 @@ def test_a_read_needs_constant_memory(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_command_can_read_any_number_of_immutable_values(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "MAX_TOUCHED_RECORDS", 10)
     assert filled("numbers", 100, 1).call(lambda s: sum(s.numbers.values())) == 100
+
+
+@dataclass(frozen=True)
+class Price:
+    cents: int
+
+
+class Prices(Scripted):
+    prices: Table[str, Price]
+
+
+def test_a_change_of_a_frozen_record_is_stored() -> None:
+    store = Store(Prices)
+    store.call(lambda s: s.prices.update(tea=Price(1)))
+    store.call(lambda s: object.__setattr__(s.prices["tea"], "cents", 2))
+    assert store.call(lambda s: s.prices["tea"].cents) == 2
 
 
 class Wide(Scripted):

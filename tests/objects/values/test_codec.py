@@ -188,9 +188,9 @@ def test_a_cached_property_is_not_stored() -> None:
 
 
 def test_only_values_without_mutable_parts_are_immutable() -> None:
-    hints: list[Any] = [int | None, Point, Pair, tuple[Color, ...], frozenset[UUID]]
+    hints: list[Any] = [int | None, Pair, tuple[Color, ...], frozenset[UUID]]
     assert all(Codec(hint, "").is_immutable for hint in hints)
-    hints = [Any, bytearray, Account, tuple[int, list[int]], Order, Options, int | list[int]]
+    hints = [Any, bytearray, Point, Account, tuple[int, list[int]], Order, Options, int | list[int]]
     assert not any(Codec(hint, "").is_immutable for hint in hints)
 
 
