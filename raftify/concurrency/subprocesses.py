@@ -138,7 +138,7 @@ def _definitions(script: str) -> list[ast.stmt]:
         match node:
             case ast.If(test=test) | ast.IfExp(test=test) | (ast.Compare() as test):
                 if "'__main__'" in ast.unparse(test):
-                    _use_child_name(test, script, is_guard=node in guards)
+                    _use_child_name(test, script, is_guard=isinstance(node, ast.If))
             case ast.Match() if "'__main__'" in ast.unparse(node):
                 _use_child_name(node.subject, script, is_guard=False)
     return kept
@@ -148,7 +148,7 @@ def _use_child_name(test: ast.expr, script: str, *, is_guard: bool) -> None:
     """Replace the variable `__name__` in `test` by `_CHILD_NAME`.
 
     Raise ConfigError if the condition gets the name in another way, as `globals()["__name__"]`
-    does.
+    does. A guard, which is the condition of an `if` statement at any depth, must use `__name__`.
     """
     names = [n for n in ast.walk(test) if isinstance(n, ast.Name) and n.id == "__name__"]
     if "'__name__'" in ast.unparse(test) or (is_guard and not names):

@@ -106,6 +106,7 @@ def test_no_main_guard_of_a_script_is_true(tmp_path: Path, monkeypatch: pytest.M
         ("if globals()['__name__'] == '__main__': ", "line 2 can be true there"),
         ("IS_MAIN = globals().get('__name__') == '__main__'\nif IS_MAIN: ", "line 2 can be true"),
         ("if C.__module__ == '__main__': ", "line 2 can be true there"),
+        ("if C:\n if C.__module__ == '__main__': ", "line 3 can be true there"),
     ],
 )
 def test_a_script_without_a_usual_main_guard_is_not_run_again(
