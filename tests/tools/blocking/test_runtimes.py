@@ -110,8 +110,8 @@ def test_a_fork_beside_a_channel_of_the_program(
     """Only the first fork waits. A child that cannot connect gets a hint.
 
     Without its support for forks, gRPC usually hangs in the child, but sometimes aborts: its locks
-    can have waiters that were not copied. So that child must not call gRPC. Its timeout lets the
-    client's second, short attempt fail first: the first attempt only ends together with the call.
+    can have waiters that were not copied. So that child must not call gRPC. Its timeout ends
+    before any attempt to connect has failed.
     """
     program = f"""
         os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "{support}"
@@ -124,7 +124,7 @@ def test_a_fork_beside_a_channel_of_the_program(
             Dialer._connect = lambda _: asyncio.Event().wait()
         pauses, time.sleep = [], lambda seconds, sleep=time.sleep: pauses.append(sleep(seconds))
         def read():
-            with blocking.connect(ADDRESS, timeout={10 if support == "0" else 30}) as own:
+            with blocking.connect(ADDRESS, timeout={1 if support == "0" else 30}) as own:
                 return own.map(NAME, int).get("n")
         for use in (int, read):
             pauses.clear()

@@ -266,6 +266,11 @@ if hasattr(os, "register_at_fork"):
     os.register_at_fork(before=_end_unused_grpc, after_in_child=_record_inherited)
 
 
+def fork_hint() -> str:
+    """Return a further possible cause for a connection without a response, or ""."""
+    return f". Or {_LACKS_THREADS}" if _may_lack_threads.is_set() else ""
+
+
 def check_process() -> None:
     """Check that gRPC works in this process. Call it before a channel or server is created.
 
@@ -466,8 +471,7 @@ class Dialer:
         self._check_open()
         if not done:
             reasons = "the machine is down, the program is frozen, or a firewall drops the packets"
-            if _may_lack_threads.is_set():
-                reasons += f". Or {_LACKS_THREADS}"
+            reasons += fork_hint()
             raise PeerUnreachable(
                 f"no connection to {self._address} within {timeout:.3g} s and no error: {reasons}"
             )
