@@ -8,6 +8,7 @@ import json
 import logging
 import random
 import sys
+import traceback
 from collections.abc import Callable
 from io import BytesIO
 from operator import attrgetter
@@ -21,7 +22,7 @@ from google.protobuf.json_format import MessageToDict
 from raftify import Config
 from raftify.coordination.etcd import call as etcd_call
 from raftify.coordination.etcd import etcd_pb2 as pb
-from raftify.coordination.etcd import kv, responses
+from raftify.coordination.etcd import kv, responses, watch
 from raftify.coordination.etcd.call import EtcdCall, EtcdMember
 from raftify.coordination.etcd.json_mapping import json_parts
 from raftify.coordination.store.key_values import KeyValueStore as Store
@@ -275,3 +276,14 @@ async def test_puts_pass_during_a_read_of_50000_keys(server: Server, port: str) 
         puts += counted.large_response.locked() and is_sending == (port == "gateway")
     assert reading.result() == 50_000
     assert puts >= 3
+
+
+async def test_the_error_of_an_unread_watch_does_not_keep_its_response() -> None:
+    async def send(_response: pb.WatchResponse) -> None:
+        raise ConnectionError
+
+    stream = watch._Stream(Mock(send=send, header=lambda _: None), Mock())
+    with pytest.raises(ConnectionError) as caught:
+        await stream._send(1, 7, events=[pb.Event(kv=pb.KeyValue(value=b"large value"))])
+    _, *frames = (frame for frame, _ in traceback.walk_tb(caught.tb))
+    assert "large value" not in repr([frame.f_locals for frame in frames])
