@@ -41,7 +41,13 @@ from typing import Final
 
 from raftify.core.membership.progress import ProgressState
 from raftify.core.types import Role
-from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
+from raftify.errors import (
+    CertificateRejected,
+    PeerRejected,
+    PeerUnreachable,
+    PermissionDenied,
+    RaftifyError,
+)
 from raftify.errors.text import format_days, short_line
 from raftify.monitoring.causes import with_causes
 from raftify.monitoring.links import CHECK_LINK, CUT_TIMEOUTS, RECENT_TIMEOUTS, Links, find_links
@@ -188,6 +194,17 @@ class Observations:
                 self._use_report(each)
         else:
             self._use_report(address)
+
+    def is_refused(self) -> bool:
+        """Return True if each seed rejects the caller, or has another `cluster_id`.
+
+        The caller's arguments are then wrong, so waiting does not help.
+        """
+        return all(
+            isinstance(result, PeerRejected | PermissionDenied)
+            or (isinstance(result, NodeReport) and not self._has_wanted_id(result))
+            for result in map(self._result_at, self.seeds)
+        )
 
     def _choose_cluster(self) -> NodeReport | None:
         """Return a report of the cluster with the most seeds. The first seed breaks a tie."""

@@ -65,10 +65,13 @@ from raftify.errors import (
     StorageError,
 )
 from raftify.errors.logs import configure_logs, logs_json
+from raftify.errors.text import printable
+from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.config.protection import SECRET_VARIABLES, with_arguments
 from raftify.raft.storage.backend import LOG_NAMES, sync_directory
 from raftify.raft.storage.records.directory import CONFLICT_FILE
+from raftify.raft.wire.problem import ProblemKind
 
 _EPILOG = """\
 exit codes:
@@ -240,14 +243,22 @@ async def _run_node(state: Any, config: Config, arguments: argparse.Namespace) -
             with suppress(DeadlineExceeded):  # wait without limit; the node logs what it waits for
                 await node.raft.ready()
                 break
-        values = {"node_id": node.raft.get_id(), "address": arguments.address}
-        what = arguments.state or "the coordination service"
-        who = with_names(f"node {values['node_id']}", node.raft.metrics().membership)
-        text = f"{who} serves {what} at {arguments.address}"
         with suppress(BrokenPipeError):  # a closed standard output must not stop the node
-            print_result(values, text, raw=arguments.raw or logs_json())
-            sys.stdout.flush()
+            _print_started(node.raft, arguments)
         await node.raft.wait_until_stopped()
+
+
+def _print_started(raft: Raft[Any], arguments: argparse.Namespace) -> None:
+    """Print that the node serves, or why its class cannot use the stored data."""
+    values: dict[str, object] = {"node_id": raft.get_id(), "address": arguments.address}
+    who = with_names(f"node {raft.get_id()}", raft.metrics().membership)
+    text = f"{who} serves {arguments.state or 'the coordination service'} at {arguments.address}"
+    for problem in raft.state_machine().problems:
+        if problem.kind is ProblemKind.SHAPE:
+            values["problem"] = problem.text
+            text = f"{who} runs at {arguments.address}, but {printable(problem.text)}"
+    print_result(values, text, raw=arguments.raw or logs_json())
+    sys.stdout.flush()
 
 
 def add_quota(commands: Commands) -> None:

@@ -153,6 +153,8 @@ async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
         # The problems that a terminal has already shown as the reason for the wait.
         announced = set()
         while not (status := await poller.status()).healthy and time.monotonic() < deadline:
+            if poller.observations.is_refused():
+                break
             first = status.problems[0]
             key = first.kind, first.name, first.node_id
             if sys.stderr.isatty() and key not in announced:

@@ -70,6 +70,10 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
             assert (code, message in error) == (expected, True), error
         server.terminate()
         assert await server.wait() == 0
+    other_class = [f"{__name__}:Talker", f"--config={joining}", "--name=alpha"]
+    async with program("-m", "raftify.cli.main", *serve, *other_class) as server:
+        output = await read_until(server, f"alpha (node 1) runs at {address}, but Talker of node")
+        assert "serves" not in output
     with LogReader.open(data) as log:
         assert log.identity is not None
         assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")

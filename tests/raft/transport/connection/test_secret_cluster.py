@@ -88,7 +88,11 @@ async def test_the_variable_protects_a_class_and_stays_out_of_its_child(
     async with Node(Child, subprocess=True, **options) as node:
         await node.raft.ready()
         assert await asyncio.to_thread(main, ["status", options["address"], "--wait=20"]) == EXIT_OK
+        # Neither command waits: it would exceed the time limit of the test.
+        status = ["status", options["address"], "--wait=3600"]
+        assert await asyncio.to_thread(main, [*status, "--cluster-id=other"]) == 3
         monkeypatch.setenv("RAFTIFY_SECRET", NEW)
+        assert await asyncio.to_thread(main, status) == 3
         async with Client(Child, cluster=options["cluster"], secret=OLD) as client:
             assert await client.call(Child.variables) == []
     files = contents_of(tmp_path)
