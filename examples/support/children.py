@@ -144,8 +144,6 @@ class Child:
     async def _wait(self) -> int:
         code = await self._process.wait()
         await self._reader
-        if self._process.stdin is not None:
-            self._process.stdin.close()
         return code
 
     async def _read_results(self) -> None:
@@ -163,6 +161,12 @@ class Child:
         for future in self._pending.values():
             if not future.done():
                 future.set_exception(self._exited_error())
+        assert self._process.stdin is not None
+        self._process.stdin.close()
+        # The pipe has an error if the child has exited before it read a command. Early releases of
+        # Python 3.11, such as that of Debian 12, log this error unless `wait_closed` has raised it.
+        with contextlib.suppress(ConnectionError):
+            await self._process.stdin.wait_closed()
 
     def _exited_error(self) -> ChildFailed:
         code = self._process.returncode

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import signal
 from pathlib import Path
@@ -55,6 +56,20 @@ async def test_a_call_fails_if_the_child_exits(tmp_path: Path) -> None:
         with pytest.raises(ChildFailed, match="has exited"):
             await broken.call("fail")
         assert "ZeroDivisionError: a bug" in (tmp_path / "broken").read_text()
+
+
+async def test_unread_commands_of_a_killed_child_are_not_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The pipe then fails with BrokenPipeError. Early releases of Python 3.11 log that error."""
+    child = await Child.execute("sleep", "60", log=tmp_path / "log")
+    with pytest.raises(ChildFailed):
+        await child.call("echo", "more than a pipe holds" * 100_000, timeout=0)
+    await child.kill()
+    del child
+    await asyncio.sleep(0)  # the loop drops its last references to the pipe
+    gc.collect()
+    assert not caplog.records
 
 
 async def test_a_call_has_a_deadline_and_quit_kills_a_blocked_child(tmp_path: Path) -> None:
