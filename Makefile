@@ -87,7 +87,7 @@ SOAK_all := scripts.soak
 SOAK_chaos := tests.robustness.chaos
 SOAK_fuzz := tests.robustness.fuzz
 
-soak: $(DEV) $(if $(filter fuzz,$(KIND)),$(VENV)/.installed-fuzz,$(BENCH)) ## all long checks in parts, for hours; it resumes, and ARGS=--list shows the state; KIND=chaos only injects faults into real processes, five minutes with ARGS="--cycles 10"; KIND=fuzz fuzzes the decoders
+soak: $(DEV) $(if $(filter fuzz,$(KIND)),$(VENV)/.installed-fuzz,$(BENCH)) ## all long checks in parts, for hours; it resumes, and ARGS=--list shows the state; KIND=chaos only injects faults into real processes, ten minutes with ARGS="--cycles 10"; KIND=fuzz fuzzes the decoders
 	@exec $(MODULE) $(SOAK_$(call choose,KIND,all,all chaos fuzz)) $(ARGS)
 
 # PySyncObj has no wheel, so scripts/setup.sh cannot install it.

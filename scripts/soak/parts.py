@@ -58,7 +58,7 @@ class Part:
 _MODULE = ".venv/bin/python -m"
 _PYTEST = r"\d+ (?:passed|failed|errors?)\b[\w ,]*(?= in [\d.]+s)"
 _SIMULATION = r"^\d+ seeds|^faults: \d+|^failed seeds: .*"
-_CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^lost writes: \d+|^linearizable: \w+"  # noqa: E501 - one pattern
+_CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^lost writes: \d+|^linearizable: \w+|[\d,]+ power cuts|[\d,]+ flipped bits"  # noqa: E501 - one pattern
 
 #: The tests run the snippets of these pages. The other folders of `docs` have the results.
 _PAGES = ("coordination", "extending", "objects", "operations", "reference", "state-machines")
@@ -88,6 +88,10 @@ def _seeds(kind: str, count: int, minutes: float, paths: tuple[str, ...]) -> Ite
         yield Part(f"{kind}/{first}", minutes, command, paths, _SIMULATION)
 
 
+def _chaos(name: str, minutes: float, arguments: str) -> Part:
+    return Part(name, minutes, f'make soak KIND=chaos ARGS="{arguments}"', _REAL_NODES, _CHAOS)
+
+
 # The order is that of the runs: first the parts that find mistakes soonest.
 PARTS = (
     Part("release-check", 4, "make release-check",
@@ -100,8 +104,10 @@ PARTS = (
     *_seeds("objects", 4, 15, (*_RUNS, "raftify/objects")),
     *_seeds("coordination", 8, 22, (*_HELPERS, "raftify/coordination", "tests/coordination")),
     *_seeds("full", 5, 20, _RUNS),
-    Part("chaos/3", 22, 'make soak KIND=chaos ARGS="--sizes 3 --cycles 400"', _REAL_NODES, _CHAOS),
-    Part("chaos/5", 24, 'make soak KIND=chaos ARGS="--sizes 5 --cycles 300"', _REAL_NODES, _CHAOS),
+    _chaos("chaos/3", 22, "--sizes 3 --cycles 400 --power-rounds 0"),
+    _chaos("chaos/5", 24, "--sizes 5 --cycles 300 --power-rounds 0"),
+    _chaos("power/3", 25, "--sizes 3 --only power,flipped --power-rounds 3"),
+    _chaos("power/5", 12, "--sizes 5 --only power,flipped"),
     Part("load/steady", 40, f"{_MODULE} tests.robustness.load --minutes 40", _LOAD,
          "^(?:OK|FAILED) .*"),
     Part("load/no-majority", 11, f"{_MODULE} tests.robustness.load.absent_members --minutes 10",

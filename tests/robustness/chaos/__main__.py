@@ -1,8 +1,11 @@
 """Chaos tests: real processes with real faults. Run `make soak KIND=chaos`.
 
 The program starts clusters of three and five nodes. Each node is a process with LMDB and gRPC.
-Clients write and read continuously while one fault follows the other. See
+Clients write and read continuously while one fault follows the other. Then a cluster of each layer
+gets power cuts and flipped bits, which need root and /dev/fuse. See
 docs/internals/evidence/chaos.md.
+
+The exit code is 1 if the test has failed, and 2 if this system cannot run it.
 """
 
 from __future__ import annotations
@@ -21,10 +24,14 @@ from pathlib import Path
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.chaos.faults import FAULTS
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
+from tests.robustness.chaos.power.cluster import missing_requirement
+from tests.robustness.chaos.power.faults import POWER_FAULTS
+from tests.robustness.chaos.power.layers import LAYERS
+from tests.robustness.chaos.power.runner import PowerRun
 from tests.robustness.chaos.report import as_json, as_text
-from tests.robustness.chaos.runner import ChaosRun, Findings
+from tests.robustness.chaos.runner import ChaosRun, Findings, select
 from tests.robustness.chaos.volumes import Directory, best_volume
-from tests.support.arguments import count
+from tests.support.arguments import count, natural
 from tests.support.network.interface import Network
 from tests.support.network.proxy import ProxyNetwork
 
@@ -47,6 +54,15 @@ def parse() -> argparse.Namespace:
         "--cycles", type=count, default=500, help="number of kills; 10 for a short run"
     )
     parser.add_argument("--sizes", type=size, nargs="+", default=[3, 5], help="cluster sizes")
+    parser.add_argument(
+        "--power-rounds",
+        type=natural,
+        default=1,
+        help="how often each layer gets each power cut and flipped bits, with the first size",
+    )
+    parser.add_argument(
+        "--layers", choices=LAYERS, nargs="+", default=list(LAYERS), help="for --power-rounds"
+    )
     parser.add_argument("--network", choices=["auto", "namespaces", "proxy"], default="auto")
     parser.add_argument("--only", default="", help="comma-separated parts of fault names")
     parser.add_argument(
@@ -54,28 +70,39 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument("--results", type=Path, default=Path("bench-results"))
     arguments = parser.parse_args()
+    names = [*FAULTS, *(POWER_FAULTS if arguments.power_rounds else ())]
     for part in arguments.only.split(","):
-        if not any(part in name for name in FAULTS):
-            parser.error(f"--only: no fault name contains {part!r}; choose from {list(FAULTS)}")
+        if not select(names, part):
+            parser.error(f"--only: no fault name contains {part!r}; choose from {names}")
+    if not (arguments.power_rounds and select(POWER_FAULTS, arguments.only)):
+        arguments.layers = []
     return arguments
 
 
 async def run_all(arguments: argparse.Namespace, work: Path, *, namespaces: bool) -> list[Findings]:
-    """Run the test for each cluster size, and stop after the first failure."""
+    """Run the test for each cluster size and each layer, and stop after the first failure."""
     results: list[Findings] = []
     kills = -(-arguments.cycles // len(arguments.sizes))
     volume = await best_volume(work) if namespaces else Directory
-    for size in arguments.sizes:
+    say = partial(print, flush=True)
+    for size in arguments.sizes if select(FAULTS, arguments.only) else ():
         network: Network = NamespaceNetwork() if namespaces else ProxyNetwork()
         directory = work / f"{size}-nodes"
         directory.mkdir()
-        print(f"{size} nodes; {network.kind}; {volume.kind}", flush=True)  # noqa: T201 - a program
-        run = ChaosRun(
-            size, network, volume, directory, seed=arguments.seed, say=partial(print, flush=True)
-        )
+        say(f"{size} nodes; {network.kind}; {volume.kind}")
+        run = ChaosRun(size, network, volume, directory, seed=arguments.seed, say=say)
         results.append(await run.run(kills, arguments.only))
         if results[-1].wrong:
-            break
+            return results
+    for layer in arguments.layers:
+        size = arguments.sizes[0]
+        directory = work / layer
+        directory.mkdir()
+        say(f"{size} nodes; {layer}; power cuts and flipped bits")
+        run = PowerRun(layer, size, directory, seed=arguments.seed, say=say)
+        results.append(await run.run(arguments.power_rounds, arguments.only))
+        if results[-1].wrong:
+            return results
     return results
 
 
@@ -94,6 +121,11 @@ def main() -> int:
             print(f"no network namespaces: {reason}", flush=True)  # noqa: T201 - a program
             if arguments.network == "namespaces":
                 return 2
+    if arguments.layers:
+        reason = missing_requirement() if namespaces else "they need network and mount namespaces"
+        if reason:
+            print(f"cannot test power cuts: {reason}. --power-rounds 0 omits them")  # noqa: T201 - a program
+            return 2
     if arguments.seed is None:
         arguments.seed = random.SystemRandom().randrange(1 << 32)
     results: Path = arguments.results.resolve()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import signal
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -69,7 +69,7 @@ class Cluster:
     """All machines by name. `directory` contains their disks and the logs of the nodes."""
 
     network: Network
-    volume_kind: type[Directory]
+    create_volume: Callable[[Path], Directory]
     directory: Path
     children: Children
     machines: dict[str, Machine] = field(default_factory=dict)
@@ -83,7 +83,7 @@ class Cluster:
         """Create a machine with an empty disk, without starting a node."""
         self._machine_count += 1
         name = f"m{self._machine_count}"
-        volume = self.volume_kind(self.directory / name)
+        volume = self.create_volume(self.directory / name)
         await volume.open()
         machine = Machine(name, await self.network.attach(name), volume)
         self.machines[name] = machine

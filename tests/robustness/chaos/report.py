@@ -9,6 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from tests.robustness.chaos.faults import FAULTS
+from tests.robustness.chaos.power.faults import POWER_FAULTS
 from tests.robustness.chaos.runner import Findings
 
 
@@ -17,8 +18,12 @@ def as_json(all_findings: Sequence[Findings]) -> dict[str, Any]:
     return {
         "wrong": [wrong for findings in all_findings for wrong in findings.wrong],
         "summary": summary(all_findings),
-        "drills": [asdict(findings) for findings in all_findings],
+        "drills": [_as_dict(findings) for findings in all_findings],
     }
+
+
+def _as_dict(findings: Findings) -> dict[str, Any]:
+    return {**vars(findings), "incidents": [asdict(i) for i in findings.incidents]}
 
 
 def summary(all_findings: Sequence[Findings]) -> dict[str, Any]:
@@ -29,6 +34,7 @@ def summary(all_findings: Sequence[Findings]) -> dict[str, Any]:
         "faults": sum(len(f.incidents) for f in all_findings),
         "kills": sum("kill" in i.fault for f in all_findings for i in f.incidents),
         **counts,
+        "events": dict(sum((f.events for f in all_findings), Counter[str]())),
         "histories": dict(histories),
         "lost writes": sum(len(f.lost) for f in all_findings),
         "duplicate writes": sum(len(f.duplicated) for f in all_findings),
@@ -59,6 +65,8 @@ def as_text(all_findings: Sequence[Findings]) -> str:
             f"({sum(total['histories'].values()):,} histories checked)"
         ),
     ]
+    if total["events"]:
+        lines.append("disks: " + ", ".join(f"{n:,} {k}" for k, n in total["events"].items()))
     if errors or has_wrong_writes or not is_linearizable:
         lines += ["", "FAILED:", *errors]
     return "\n".join(lines)
@@ -73,14 +81,14 @@ _KINDS = (
 def _fault_table(findings: Findings) -> list[str]:
     lines = [
         (
-            f"{findings.size} nodes; {findings.network}; {findings.volume}; "
+            f"{findings.size} nodes; {findings.layer}; {findings.network}; {findings.volume}; "
             f"{findings.seconds / 60:.1f} minutes"
         ),
         "",
         "| fault | times | unavailable, median s | worst | settled, median s | worst | new terms |",
         "|---|---:|---:|---:|---:|---:|---:|",
     ]
-    for name in FAULTS:
+    for name in (*FAULTS, *POWER_FAULTS):
         incidents = [i for i in findings.incidents if i.fault == name]
         if incidents:
             gaps, durations = [i.unavailable for i in incidents], [i.seconds for i in incidents]

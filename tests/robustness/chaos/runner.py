@@ -6,7 +6,8 @@ import asyncio
 import base64
 import random
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -14,7 +15,7 @@ from examples.support.children import ChildFailed, Children
 from raftify.raft.client import create_client
 from raftify.testing.history import CheckResult, History, KeyValue, Outcome, check
 from raftify.testing.history.diagram import save_html
-from tests.robustness.chaos.cluster import Cluster
+from tests.robustness.chaos.cluster import Cluster, NotRecovered
 from tests.robustness.chaos.context import RunContext
 from tests.robustness.chaos.faults import FAULTS, KILL
 from tests.robustness.chaos.volumes import Directory
@@ -48,19 +49,29 @@ class Incident:
 
 @dataclass
 class Findings:
-    """The results for one cluster. The test failed if `wrong` is not empty."""
+    """The results for one cluster. The test failed if `wrong` is not empty.
+
+    `events` counts what power cuts and flipped bits have done.
+    """
 
     size: int
     network: str
     volume: str
+    layer: str = "state-machine"
     seconds: float = 0.0
     incidents: list[Incident] = field(default_factory=list)
     counts: dict[str, int] = field(default_factory=dict)
+    events: Counter[str] = field(default_factory=Counter)
     histories: dict[str, int] = field(default_factory=dict)
     lost: list[str] = field(default_factory=list)
     duplicated: list[str] = field(default_factory=list)
     applied_rejected: list[str] = field(default_factory=list)
     wrong: list[str] = field(default_factory=list)
+
+
+def select(names: Iterable[str], only: str) -> list[str]:
+    """Return the names that contain one of the comma-separated parts of `only`."""
+    return [name for name in names if any(part in name for part in only.split(","))]
 
 
 def plan(kills: int, source: random.Random, *, can_freeze: bool, only: str) -> list[str]:
@@ -77,7 +88,7 @@ def plan(kills: int, source: random.Random, *, can_freeze: bool, only: str) -> l
     for name in FAULTS:
         if name != KILL and (can_freeze or name != "disk frozen"):
             names += [name] * others
-    names = [name for name in names if any(part in name for part in only.split(","))]
+    names = select(names, only)
     source.shuffle(names)
     return names
 
@@ -102,10 +113,10 @@ class ChaosRun:
         self._random = random.Random(f"{seed}-{size}")
         self._say = say
 
-    async def run(self, kills: int, only: str = "") -> Findings:
+    async def run(self, cycles: int, only: str = "") -> Findings:
         """Run all faults until one fails. It is also an error if no fault can be run."""
         # The plan uses the random source first, so that it depends only on the seed.
-        names = plan(kills, self._random, can_freeze=self._volume_kind.can_freeze, only=only)
+        names = self._plan(cycles, only)
         if not names:
             self.findings.wrong.append(
                 f"this system supports no fault that matches {only!r}; change --only"
@@ -115,9 +126,11 @@ class ChaosRun:
         await self._network.open()
         try:
             async with Children() as children:
-                cluster = Cluster(self._network, self._volume_kind, self._directory, children)
+                cluster = await self._create_cluster(children)
                 try:
                     await self._run_on(cluster, names)
+                except* (ChildFailed, NotRecovered) as errors:
+                    self.findings.wrong.append(f"at the start: {_describe(errors)}")
                 finally:
                     await cluster.close()
         finally:
@@ -125,23 +138,38 @@ class ChaosRun:
             self.findings.seconds = time.monotonic() - start
         return self.findings
 
+    def _plan(self, cycles: int, only: str) -> list[str]:
+        """Return the order of the faults. `cycles` is the number of kills."""
+        return plan(cycles, self._random, can_freeze=self._volume_kind.can_freeze, only=only)
+
+    async def _create_cluster(self, children: Children) -> Cluster:
+        return Cluster(self._network, self._volume_kind, self._directory, children)
+
+    async def _inject(self, context: RunContext, name: str) -> None:
+        await FAULTS[name](context)
+
     async def _run_on(self, cluster: Cluster, names: Sequence[str]) -> None:
         await cluster.form(self.findings.size)
         addresses = [m.address for m in cluster.machines.values()]
         async with create_client(addresses) as client:
-            workload = Workload(cluster, client, self._random)
-            context = RunContext(cluster, workload, self._random)
-            workload.begin()
+            await self._run_faults(cluster, Workload(cluster, client, self._random), names)
+
+    async def _run_faults(self, cluster: Cluster, workload: Workload, names: Sequence[str]) -> None:
+        context = RunContext(cluster, workload, self._random)
+        workload.begin()
+        try:
+            await workload.progress(_FINAL_WRITES, _FINAL_WRITES_TIMEOUT)
+            for number, name in enumerate(names, 1):
+                if not await self._run_fault(context, name, f"{number}/{len(names)}"):
+                    break
+        finally:
+            await workload.end()
+        self._check_counts(workload)
+        if not self.findings.wrong:
             try:
-                await workload.progress(_FINAL_WRITES, _FINAL_WRITES_TIMEOUT)
-                for number, name in enumerate(names, 1):
-                    if not await self._run_fault(context, name, f"{number}/{len(names)}"):
-                        break
-            finally:
-                await workload.end()
-            self._check_counts(workload)
-            if not self.findings.wrong:
-                await self._check_writes(cluster, workload)
+                await self._compare_members(cluster, workload)
+            except (ChildFailed, NotRecovered) as error:
+                self.findings.wrong.append(f"at the end: {error}")
 
     def _check_counts(self, workload: Workload) -> None:
         """Store the number of operations, and report an error if most of them failed."""
@@ -163,13 +191,13 @@ class ChaosRun:
         term = await context.cluster.term()
         start = time.monotonic()
         try:
-            await FAULTS[name](context)
+            await self._inject(context, name)
             await context.cluster.wait_recovered()
             settled = time.monotonic()
             await workload.progress(_FINAL_WRITES, _FINAL_WRITES_TIMEOUT)
             terms = await context.cluster.term() - term
         except Exception as error:  # noqa: BLE001 - every error is reported
-            findings.wrong.append(f"{name}: {type(error).__name__}: {error}")
+            findings.wrong.append(f"{name}: {_describe(error)}")
             self._say(f"{progress} {findings.wrong[-1]}")
             return False
         gap = workload.longest_gap(start, settled)
@@ -198,19 +226,21 @@ class ChaosRun:
         self.findings.wrong.append(f"{name}: {verdict.explain()}\n{path}\ndiagram: {diagram}")
         return False
 
-    async def _check_writes(self, cluster: Cluster, workload: Workload) -> None:
+    async def _compare_members(self, cluster: Cluster, workload: Workload) -> None:
         """Compare the outcomes of all writes with how often the nodes applied them."""
         findings = self.findings
-        try:
-            await cluster.wait_recovered()
-            dumps = await cluster.dumps()
-        except (ChildFailed, RuntimeError) as error:
-            findings.wrong.append(f"at the end: {error}")
-            return
+        await cluster.wait_recovered()
+        dumps = await cluster.dumps()
         if len({dump["digest"] for dump in dumps.values()}) != 1:
             findings.wrong.append("the nodes' states differ")
         times = next(iter(dumps.values()))["times"]
         compare(workload.outcomes, {c: base64.b64decode(t) for c, t in times.items()}, findings)
+
+
+def _describe(error: BaseException) -> str:
+    if isinstance(error, BaseExceptionGroup):
+        return "; ".join(map(_describe, error.exceptions))
+    return f"{type(error).__name__}: {error}"
 
 
 def compare(

@@ -8,7 +8,8 @@ import random
 import time
 from bisect import bisect_left, bisect_right
 from collections import Counter
-from collections.abc import Awaitable
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import AsyncExitStack, asynccontextmanager
 
 from examples.support.children import ChildFailed
 from raftify.errors import PeerUnreachable, RaftifyError, Rejected
@@ -47,12 +48,15 @@ class Workload:
     Each pair of clients uses one machine, so that an unresponsive machine delays only two of them.
     Both clients read there with linearizable reads, whether or not the node is the leader. The
     first client also writes there, and does nothing while the machine is down. The second one
-    writes through `RaftServiceClient`, and continues to write.
+    writes through `RaftServiceClient`, and continues to write. Without `client`, the second one
+    behaves like the first.
 
     Each write is identified by client and number, and is never retried.
     """
 
-    def __init__(self, cluster: Cluster, client: RaftServiceClient, source: random.Random) -> None:
+    def __init__(
+        self, cluster: Cluster, client: RaftServiceClient | None, source: random.Random
+    ) -> None:
         self.epoch = Epoch(0)
         self.outcomes: dict[tuple[str, int], Outcome] = {}
         self.counts: Counter[str] = Counter()
@@ -65,6 +69,8 @@ class Workload:
         self._tasks: list[asyncio.Task[None]] = []
         self._acknowledged_event = asyncio.Event()
         self._stop = False
+        #: Each client holds its lock during an operation.
+        self._locks = [asyncio.Lock() for _ in range(CLIENTS)]
 
     def begin(self) -> None:
         for number in range(CLIENTS):
@@ -74,6 +80,14 @@ class Workload:
         """Stop all clients and wait for their current operations."""
         self._stop = True
         await asyncio.gather(*self._tasks)
+
+    @asynccontextmanager
+    async def paused(self) -> AsyncIterator[None]:
+        """Wait for the current operations, and start no others during the block."""
+        async with AsyncExitStack() as stack:
+            for lock in self._locks:
+                await stack.enter_async_context(lock)
+            yield
 
     def next_epoch(self) -> History:
         """Start a new epoch and return the history of the previous one.
@@ -105,17 +119,18 @@ class Workload:
 
     async def _run(self, number: int) -> None:
         name = f"c{number}"
-        uses_client = number % 2 == 1
+        uses_client = number % 2 == 1 and self._client is not None
         writes = 0
         while not self._stop:
-            machine = self._machine_of(number // 2)
-            key = self.epoch.key(self._random)
-            if self._random.random() < 0.4:
-                if machine.running:
-                    await self._read(name, machine, key)
-            elif uses_client or machine.running:
-                writes += 1
-                await self._write(name, writes, None if uses_client else machine, key)
+            async with self._locks[number]:
+                machine = self._machine_of(number // 2)
+                key = self.epoch.key(self._random)
+                if self._random.random() < 0.4:
+                    if machine.running:
+                        await self._read(name, machine, key)
+                elif uses_client or machine.running:
+                    writes += 1
+                    await self._write(name, writes, None if uses_client else machine, key)
             await asyncio.sleep(self._random.uniform(*_PAUSE_SECONDS))
 
     def _machine_of(self, pair: int) -> Machine:
@@ -168,6 +183,7 @@ class Workload:
         return Outcome.OK
 
     async def _propose(self, entry: bytes) -> str:
+        assert self._client is not None
         try:
             return (await self._client.propose(entry, timeout=_TIMEOUT)).decode()
         except (Rejected, PeerUnreachable) as error:
