@@ -6,13 +6,15 @@ from collections import defaultdict
 from pathlib import Path
 from typing import Final
 
-#: The offsets of some fields in a meta page. The last three describe the main database.
+#: The offsets of some fields in a meta page. `leaf_pages` and `root` describe the main database.
 _META: Final = {
+    "version": 20,
     "page_size": 40,
     "free_root": 80,
-    "transaction": 144,
     "leaf_pages": 104,
     "root": 128,
+    "last_page": 136,
+    "transaction": 144,
 }
 _META_BYTES: Final = 152
 _PAGE_HEADER_BYTES: Final = 16

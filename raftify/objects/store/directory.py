@@ -172,11 +172,11 @@ class RecordDirectory:
         """
         with closing(records):
             records.check()
-            length_bytes = records.length_bytes
         # A reader or the background sync can have found damage until the file was closed.
         if records.is_damaged:
             return
         file = records.path
+        length_bytes = records.length_bytes
         marker = self.path / _CLEAN
         with self._errors():
             _sync(file)

@@ -43,7 +43,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from struct import Struct, unpack_from
 from threading import Lock, Thread
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from weakref import WeakSet
 from zlib import crc32
 
@@ -52,6 +52,9 @@ import lmdb
 from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, LmdbLocks, private_opener
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.records import CLOSED, END, FRAMEWORK, Changes, StoreReader
+
+if TYPE_CHECKING:
+    from lmdb import _StatDict
 
 #: The maximum number of open readers in all processes.
 _MAX_READERS: Final = 4096
@@ -86,6 +89,8 @@ _DAMAGE: Final = (
     lmdb.CursorFullError,
     lmdb.PageFullError,
     lmdb.BadTxnError,
+    lmdb.VersionMismatchError,
+    lmdb.IncompatibleError,
 )
 
 
@@ -117,6 +122,7 @@ class LmdbRecords:
         #: Receives the description of the damage, before StorageCorrupted is raised.
         self.on_damage: Callable[[str], None] | None = None
         self.is_damaged = False
+        self._is_readonly = readonly
         self._readers: WeakSet[_LmdbReader] = WeakSet()
         self._lock = Lock()
         self._syncing: Thread | None = None
@@ -133,6 +139,8 @@ class LmdbRecords:
             on_error.pop_all()
         #: LMDB's statistics after the last write.
         self._stat = self._environment.stat()
+        #: The end of the last page that LMDB has ever used. On Windows, the file is much longer.
+        self.length_bytes = self._read_length()
 
     @property
     def size_bytes(self) -> int:
@@ -140,9 +148,7 @@ class LmdbRecords:
         stat = self._stat
         return stat["psize"] * (stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"])
 
-    @property
-    def length_bytes(self) -> int:
-        """The end of the last page that LMDB has ever used. On Windows, the file is much longer."""
+    def _read_length(self) -> int:
         return (self._environment.info()["last_pgno"] + 1) * self._stat["psize"]
 
     def reader(self) -> StoreReader:
@@ -187,8 +193,7 @@ class LmdbRecords:
                 stat = transaction.stat()
         except lmdb.Error as error:
             raise self.translate(error, "write to", StorageFull) from error
-        self.summary = summary
-        self._stat = stat
+        self._remember_write(summary, stat)
         if self.size_bytes > 2 * _UNSYNCED_BYTES:
             # Estimate the changed pages: one for each record, and the pages above them, which LMDB
             # copies.
@@ -211,8 +216,17 @@ class LmdbRecords:
         """
         if (summary := _read_summary(self, transaction, number)) != self.summary:
             raise self._other_state(summary, self.summary)
-        if transaction.stat() != self._stat:  # the quota and the snapshots depend on `size_bytes`
+        if number != summary.transaction:
+            raise self.damaged(f"write {summary.transaction} now has the number {number}")
+        # The quota depends on `size_bytes`. With a wrong length, LMDB would overwrite used pages.
+        if transaction.stat() != self._stat or self._read_length() != self.length_bytes:
             raise self.damaged("its numbers of pages and records have changed without a write")
+
+    def _remember_write(self, summary: Summary, stat: _StatDict) -> None:
+        """Keep the values of a committed write, which `_check_last_write` expects in the file."""
+        self.summary = summary
+        self._stat = stat
+        self.length_bytes = self._read_length()
 
     def _other_state(self, found: Summary, written: Summary) -> StorageCorrupted:
         return self.damaged(
@@ -246,8 +260,7 @@ class LmdbRecords:
             summary = _write_summary(transaction, checksums)
             transaction.cursor().putmulti(sealed, append=True)
             stat = transaction.stat()
-        self.summary = summary
-        self._stat = stat
+        self._remember_write(summary, stat)
 
     def sync(self) -> None:
         with self._errors("sync"):
@@ -284,7 +297,9 @@ class LmdbRecords:
         LMDB reports a partial write to a full disk as an I/O error. So any failed write counts as
         StorageFull, and is repeated.
         """
-        if isinstance(error, _DAMAGE):
+        # Only the writer enlarges the file, so the file cannot be larger than the writer's map.
+        is_too_large = isinstance(error, lmdb.MapResizedError) and not self._is_readonly
+        if is_too_large or isinstance(error, _DAMAGE):
             return self.damaged(str(error))
         if isinstance(error, lmdb.MapFullError):
             return kind(
@@ -337,12 +352,16 @@ def _open_environment(path: Path, *, readonly: bool) -> lmdb.Environment:
 def _read_summary(
     records: LmdbRecords, transaction: lmdb.Transaction[bytes], number: int
 ) -> Summary:
-    """Return the stored summary. Report damage unless transaction `number` has written it."""
+    """Return the stored summary. Report damage if it is older than transaction `number`.
+
+    It can be newer. LMDB gives a reader its number before it reads the meta page, which a later
+    write can have replaced by then.
+    """
     summary = Summary()
     if (stored := transaction.get(_SUMMARY_KEY)) is not None:
         _verify(records, _SUMMARY_KEY, stored)
         summary = Summary(*_SUMMARY.unpack_from(stored))
-    if summary.transaction != number:
+    if summary.transaction < number:
         raise records.damaged(f"transaction {number} has the state of write {summary.transaction}")
     return summary
 

@@ -358,7 +358,7 @@ def test_no_flipped_bit_of_a_stopped_member_is_used(tmp_path: Path) -> None:
         Replica(tmp_path).resume()
 
 
-@pytest.mark.parametrize("field", ["transaction", "root", "leaf_pages"])
+@pytest.mark.parametrize("field", ["transaction", "root", "leaf_pages", "last_page", "version"])
 def test_a_meta_page_that_was_damaged_before_the_stop_is_not_used(
     tmp_path: Path, field: str
 ) -> None:
@@ -368,11 +368,20 @@ def test_a_meta_page_that_was_damaged_before_the_stop_is_not_used(
     for value in (b"old", b"older", b"new"):
         apply(replica, numbered(200, value))
     layout = Layout(file_of(replica))
-    earlier = {"transaction": 1, "root": layout.meta("root", is_newer=False), "leaf_pages": 1 << 40}
-    layout.set_meta(field, earlier[field])
+    layout.set_meta(field, layout.meta("root", is_newer=False) if field == "root" else 0)
     with pytest.raises(StorageCorrupted):  # noqa: PT012 - the stop or the start can find it
         replica.close(b"position")
         Replica(tmp_path).resume()
+
+
+@pytest.mark.parametrize("last_page", [3, 1 << 20, 1 << 50])
+def test_a_wrong_length_of_the_file_is_damage_and_no_lack_of_space(
+    on_disk: Replica, last_page: int
+) -> None:
+    apply(on_disk, numbered(400))
+    Layout(file_of(on_disk)).set_meta("last_page", last_page)
+    with pytest.raises(StorageCorrupted):
+        apply(on_disk, Changes({b"a": b"1"}))
 
 
 def test_no_read_or_write_continues_with_an_earlier_state(on_disk: Replica) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 from collections.abc import Callable
 from contextlib import closing, suppress
@@ -28,6 +29,7 @@ from raftify.objects.store.replica import Replica
 from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.objects.store.replicas import contents, file_of, flip_bit, write
+from tests.support.lmdb_layout import Layout
 from tests.support.local_cluster import LocalCluster
 from tests.support.simulation import simulated, until
 from tests.support.small_disk import small_disk
@@ -232,6 +234,24 @@ async def test_a_bad_head_at_a_clean_start_causes_a_rebuild(
     await members.check()
 
 
+@simulated(0)
+async def test_a_flipped_bit_in_a_stopped_member_causes_a_rebuild(
+    cluster: Cluster, tmp_path: Path
+) -> None:
+    """With the flipped number, LMDB would continue with the transaction before the last one."""
+    members = Members(cluster, tmp_path)
+    [node, *_] = await members.create()
+    for key in (b"a", b"b"):
+        await members.put(key)
+    await node.stop()
+    file = file_of(node.machine)
+    times = file.stat()
+    Layout(file).set_meta("transaction", 0)
+    os.utime(file, ns=(times.st_atime_ns, times.st_mtime_ns))
+    assert not await members.start(node)
+    await members.check()
+
+
 @pytest.mark.real
 async def test_a_recovered_directory_builds_its_records_again(tmp_path: Path) -> None:
     make: Any = partial(Replica, tmp_path)
@@ -246,6 +266,30 @@ async def test_a_recovered_directory_builds_its_records_again(tmp_path: Path) ->
         new = cast("Replica", cluster.restart(node).machine)
         await cluster.wait_until_applied()
         assert (contents(new.reader()), file_of(old).exists()) == ({b"a": b"1"}, False)
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("is_running", [False, True])
+async def test_a_member_stops_if_its_records_and_its_snapshot_are_damaged(
+    tmp_path: Path, is_running: bool
+) -> None:
+    make: Any = partial(Replica, tmp_path)
+    async with LocalCluster(tmp_path, make) as cluster:
+        node = await cluster.bootstrap()
+        replica = cast("Replica", node.machine)
+        await write(cast("Raft[Replica]", node.raft), Changes({b"a": b"the value"}))
+        await node.raft.make_snapshot()
+        if not is_running:
+            await cluster.stop(node)
+        for file in (file_of(replica), *node.log_dir.glob("snapshots/*.snapshot")):
+            flip_bit(file, b"the value")
+        if is_running:
+            with pytest.raises(StorageCorrupted):
+                contents(replica.reader())
+        else:
+            node = cluster.restart(node)
+        with pytest.raises(StorageCorrupted, match=r"snapshot file .* with an empty"):
+            await node.task
 
 
 # -- damage ---------------------------------------------------------------------------------
