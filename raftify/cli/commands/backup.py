@@ -16,8 +16,8 @@ by mistake. The next backup ends at index 3 and has another UID. The command ref
 `shop.backup`. In a series, the new UID gives other names, so `--keep` deletes none of the old
 files.
 
-`verify` reads and checks a whole file. `restore` does the same, and then lets `restore_backup`
-create a new cluster in an empty directory.
+`verify` reads and checks a whole file, or a data directory. `restore` also verifies the file, and
+then lets `restore_backup` create a new cluster in an empty directory.
 
 Invariants:
 
@@ -74,9 +74,11 @@ from raftify.errors import (
     Unavailable,
 )
 from raftify.errors.text import group_addresses
+from raftify.objects.store.directory import RECORDS_DIRECTORY, RecordDirectory
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.node.start.restore import restore_backup
 from raftify.raft.peers import Address, reachable_address
+from raftify.raft.storage import LogReader
 from raftify.raft.storage.backend import make_directories, os_errors, sync_directory
 from raftify.raft.storage.history.backup_file import (
     BackupHeader,
@@ -130,9 +132,9 @@ def add_backup(commands: Commands) -> None:
     add("--keep", type=log_index, metavar="N", help="keep only the newest N backups of the cluster")
     add("--stale", action="store_true", help="for a member without a majority; may lack writes")
 
-    verify = add_command(commands, "verify", "check a backup file", _verify)
-    verify.epilog = "exit codes:\n  0  the file is valid\n  1  it is damaged\n  2  it is unreadable"
-    verify.add_argument("path", type=Path, metavar="FILE", help="a file that `backup` has written")
+    verify = add_command(commands, "verify", "check a backup file or a data directory", _verify)
+    verify.epilog = "exit codes:\n  0  it is valid\n  1  it is damaged\n  2  it is unreadable"
+    verify.add_argument("path", type=Path, metavar="PATH", help="a backup or a data directory")
     _add_restore(commands)
 
 
@@ -467,12 +469,31 @@ async def _download(
 
 def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     try:
+        if arguments.path.is_dir():
+            _verify_directory(arguments.path, raw=arguments.raw)
+            return
         with ProgressReport() as progress:
             backup = read_backup(arguments.path, progress.step("verifying"))
     except StorageCorrupted as error:
         # A damaged file has exit code 1. As a StorageError it would have 2, like an unreadable one.
         raise Rejected(str(error)) from error
     _print_backup(f"{arguments.path} is valid", arguments.path, backup, raw=arguments.raw)
+
+
+def _verify_directory(path: Path, *, raw: bool) -> None:
+    """Check the log, the snapshot and the records of a member. Raises StorageCorrupted."""
+    with LogReader.open(path) as log:
+        if error := next(log.verify(), None):
+            raise error
+    records = RecordDirectory(path / RECORDS_DIRECTORY)
+    try:
+        has_checked_records = records.verify()
+    except StorageCorrupted as error:
+        raise StorageCorrupted(f"{error}. The next start repairs this; check the disk") from error
+    text = f"{path} is valid"
+    if records.path.exists() and not has_checked_records:
+        text = f"The log in {path} is valid. The records can be checked only after a clean stop"
+    print_result({"path": str(path), "has_checked_records": has_checked_records}, text, raw=raw)
 
 
 def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:

@@ -61,6 +61,8 @@ from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.lmdb_file import LmdbRecords, Summary
 from raftify.objects.store.records import StoreReader
 
+#: The name of this directory within a data directory.
+RECORDS_DIRECTORY: Final = "records"
 _CURRENT: Final = "CURRENT"
 _CLEAN: Final = "CLEAN"
 #: The names of the files that this module creates, except CLEAN. `_remove_files` deletes no other
@@ -121,6 +123,25 @@ class RecordDirectory:
             records.close()
             raise
         return records
+
+    def verify(self) -> bool:
+        """Check the seal without a change of any file. Return False if there is no seal to check.
+
+        Raises:
+            StorageCorrupted: the next start will not use the file.
+        """
+        marker = self._read_marker()
+        if marker is None:
+            if (self.path / _CLEAN).exists():
+                raise StorageCorrupted(f"{_CLEAN} or {_CURRENT} in {self.path} is damaged")
+            return False
+        try:
+            _verify_file(_current_file(self.path), marker)
+        except StorageCorrupted:
+            if self._read_marker() == marker:  # otherwise the member has started meanwhile
+                raise
+            return False
+        return True
 
     def _read_marker(self) -> _Marker | None:
         try:

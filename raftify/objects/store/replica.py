@@ -40,7 +40,7 @@ from typing import BinaryIO, Final, Self
 from msgspec import MsgspecError, msgpack
 
 from raftify.errors import RejectEntry, StorageCorrupted
-from raftify.objects.store.directory import RecordDirectory
+from raftify.objects.store.directory import RECORDS_DIRECTORY, RecordDirectory
 from raftify.objects.store.jobs import WAITING_COUNT, Jobs
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.memory import MemoryRecords
@@ -72,7 +72,7 @@ class Replica(PersistentStateMachine):
 
     def __init__(self, directory: Path | None) -> None:
         #: The argument for `open_readers`.
-        self.path = None if directory is None else directory.absolute() / "records"
+        self.path = None if directory is None else directory.absolute() / RECORDS_DIRECTORY
         self._directory = None if self.path is None else RecordDirectory(self.path)
         self.records: LmdbRecords | MemoryRecords = MemoryRecords()
         #: The head and the encoded shape of the applied state. Any thread can read them.

@@ -26,12 +26,14 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
+from raftify.objects.store.replica import Replica
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.peers import MAX_FEATURE_LEVEL
 from raftify.raft.storage.history.backup_file import (
     read_backup,
 )
 from raftify.raft.wire.records import BackupChunk
+from tests.support.lmdb_layout import flip_at
 from tests.tools.cli.log_directories import sample
 
 Capture = pytest.CaptureFixture[str]
@@ -383,3 +385,20 @@ def test_a_relative_path_is_not_taken_as_a_host(
     Path("data").mkdir()
     assert main([*command.split(), "data", "--timeout=0.1"]) == 2
     assert "is not a log directory" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("damaged", ["records/*.mdb", "records/CLEAN", "snapshots/*", "log.mdb"])
+def test_verify_checks_a_data_directory(file: Path, damaged: str, capsys: Capture) -> None:
+    directory = file.parent / "data"
+    assert restore(file, directory) == 0
+    replica = Replica(directory)
+    replica.reset()
+    assert main(["verify", str(directory)]) == 0
+    assert "only after a clean stop" in capsys.readouterr().out
+    replica.close(b"checkpoint")
+    assert main(["verify", str(directory)]) == 0
+    assert capsys.readouterr().out == f"{directory} is valid\n"
+    [path] = directory.glob(damaged)
+    flip_at(path, min(16, path.stat().st_size - 1))
+    assert main(["verify", str(directory)]) == 1
+    assert path.name in capsys.readouterr().err
