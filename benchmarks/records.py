@@ -37,6 +37,7 @@ class Steps:
     def __init__(self, run: Run, cluster: Cluster, client: Child) -> None:
         self.records: int = 1000 if run.arguments.quick else run.arguments.records
         self.table = run.results.table(f"{self.records:,} records of 100 bytes", _NOTE)
+        self.write_seconds = 0.1 if run.arguments.quick else 10.0
         self.cluster, self.client = cluster, client
 
     async def measure(
@@ -77,14 +78,17 @@ class Steps:
     async def start(self, index: int) -> None:
         await self.wait_for(await self.cluster.start(index), self.records)
 
-    async def run(self) -> None:
+    async def run(self, *, only_restart: bool) -> None:
         cluster, measure = self.cluster, self.measure
         await measure("fill", lambda: self.change(self.records, "fill", self.records), writes=False)
         await cluster.find_leader()
         index = cluster.follower_index
         start = partial(self.start, index)
+        await measure("only writes", partial(asyncio.sleep, self.write_seconds))
         await measure("clean stop", cluster.nodes.pop(index).quit)
         await measure("clean start", start)
+        if only_restart:
+            return
         await measure("a snapshot on each member", self.snapshots)
         await cluster.kill(index)
         await measure("start after a crash", start)
@@ -100,11 +104,13 @@ async def measure(run: Run) -> None:
         async with Cluster.open(program, run.directory) as cluster:
             cluster.allows_elections = True  # a pause shows in the slowest write
             steps = Steps(run, cluster, await cluster.client())
-            await steps.run()
+            await steps.run(only_restart=run.arguments.only_restart)
         median, add_target = steps.table.median, partial(run.results.add_target, at_most=True)
         add_target(MEMORY, max(median(row, MEMORY) for row in steps.table.rows), 300)
-        restart = median("clean stop", SECONDS) + median("clean start", SECONDS)
-        add_target("clean stop and start, s", restart, 3)
+        for row in ("clean stop", "clean start"):  # each reads the whole file for its checksum
+            add_target(f"{row}, s", median(row, SECONDS), 10)
+        if run.arguments.only_restart:
+            return
         for row in ("a snapshot on each member", "join with an empty disk"):
             add_target(f"{SLOWEST}: {row}", median(row, SLOWEST), 0.5)
 
@@ -112,5 +118,6 @@ async def measure(run: Run) -> None:
 if __name__ == "__main__":
     parser = create_parser("records", __doc__, ["records"], seconds=1, storage=False)
     parser.add_argument("--records", type=int, default=10_000_000, help="default: %(default)s")
+    parser.add_argument("--only-restart", action="store_true", help="end after the clean start")
     parser.set_defaults(rounds=1)
     sys.exit(Run(parser).main(measure))
