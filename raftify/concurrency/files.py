@@ -15,6 +15,9 @@ next process that opens the file then seems to be the only user, and resets the 
 the number of the last transaction. A running read sees overwritten pages, and a commit can be lost.
 `LmdbLocks` therefore takes the same locks again, in a form that belongs to one descriptor.
 
+Identity: a process can still read and write a file that another program has deleted or replaced,
+but the data is lost when the process ends. `OpenFiles` notices that.
+
 Deletion: freeing a file of 1 GB at once can occupy a disk for a second, and the writes of the log
 wait meanwhile. So `remove_file` opens a file of more than 16 MiB before it removes the name. A
 daemon thread then shortens the open file by 16 MiB at a time. After each step, it sleeps three
@@ -34,6 +37,7 @@ import errno
 import os
 import re
 import signal
+import stat
 import struct
 import sys
 import time
@@ -105,6 +109,41 @@ def reject_links(directory: Path, names: re.Pattern[str]) -> None:
                     "file or directory itself. To use another disk, mount it, or make the whole "
                     "data directory a link"
                 )
+
+
+class OpenFiles:
+    """Notices when another program deletes, replaces or truncates files that this process uses.
+
+    Args:
+        paths: directories, and files that never become shorter.
+
+    Raises:
+        OSError: a path does not exist.
+    """
+
+    def __init__(self, *paths: Path) -> None:
+        #: The status of each file when it was last found unchanged.
+        self._known = {path: path.stat() for path in paths}
+        #: No other file of the same disk has these numbers while the files are open.
+        self.inodes = tuple(status.st_ino for status in self._known.values())
+
+    def find_change(self) -> str:
+        """Describe the first change, or return "". Any thread can call it. It may block."""
+        for path, known in self._known.items():
+            try:
+                status = path.stat()
+            except (FileNotFoundError, NotADirectoryError):
+                return f"{path} does not exist"
+            except OSError:
+                continue  # the disk has failed, which the next write reports
+            if not os.path.samestat(status, known):
+                return f"{path} is not the file that this node opened"
+            # On Windows, LMDB shortens its file together with its memory map.
+            is_shorter = status.st_size < known.st_size and os.name == "posix"
+            if is_shorter and stat.S_ISREG(status.st_mode):
+                return f"{path} was truncated"
+            self._known[path] = status
+        return ""
 
 
 class LmdbLocks:

@@ -336,6 +336,12 @@ class PersistentStateMachine(StreamingStateMachine):
     def close(self, checkpoint: bytes | None) -> None:
         """Close the files. If there is a `checkpoint`, sync them, and after that store it."""
 
+    def check_files(self) -> None:
+        """Set `damage` if another program has deleted or replaced the files.
+
+        This method is optional. A node with a log directory calls it every few seconds.
+        """
+
     def start_digest(self) -> Callable[[], bytes]:
         """Fix the current state in a short time, and return a function that computes its digest.
 

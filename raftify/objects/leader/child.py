@@ -47,6 +47,7 @@ from raftify.objects.leader.executor import IDLE, Batch, ExecutorJob
 from raftify.objects.leader.template import Channel, Template
 from raftify.objects.leader.threads import ThreadRunner, Threads
 from raftify.objects.state.definition import Definition
+from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.replica import Replica
 from raftify.raft.wire.problem import Problem, ProblemKind
 
@@ -108,8 +109,10 @@ class ChildRunner:
         if self._thread is not None:
             return self._thread.run(job)
         count = bisect([*accumulate(len(request.data) for request in job.requests)], _JOB_BYTES) + 1
-        job = structs.replace(job, requests=job.requests[:count])
-        self._job = _Job(job, self._task.get_loop().create_future(), self._replica.records)
+        records = self._replica.records
+        assert isinstance(records, LmdbRecords)
+        job = structs.replace(job, requests=job.requests[:count], file=records.file_id)
+        self._job = _Job(job, self._task.get_loop().create_future(), records)
         if self._channel is not None:
             self._channel.send(job)
         return self._job.future

@@ -49,7 +49,6 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -65,7 +64,7 @@ from raftify.errors.logs import configure_logs
 from raftify.objects.leader.executor import Batch, Executor, ExecutorJob
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.store.directory import open_readers
-from raftify.objects.store.records import StoreReader
+from raftify.objects.store.records import FileId, StoreReader
 
 #: A message begins with its length, in this number of bytes.
 LENGTH_BYTES: Final = 8
@@ -304,7 +303,9 @@ class _ChildExecutor(Executor):
     def __init__(self, definition: Definition, records: Path, shared: memoryview) -> None:
         self._records = records
         self._shared = shared
-        self._readers: Callable[[], StoreReader] = open_readers(records)
+        self._readers = open_readers(records)
+        #: The file that the running job names.
+        self._file = FileId()
         super().__init__(definition, self._new_reader, time.monotonic)
 
     @property
@@ -316,7 +317,7 @@ class _ChildExecutor(Executor):
         self._shared[0] = value
 
     def _new_reader(self) -> StoreReader:
-        return self._readers()
+        return self._readers(self._file)
 
     def serve(self, channel: socket.socket) -> NoReturn:
         """Answer the member's jobs, until the socket raises EOFError or ConnectionError."""
@@ -328,6 +329,7 @@ class _ChildExecutor(Executor):
                 self._readers = open_readers(self._records)
                 gc.collect()
             job = decode(_receive(channel))
+            self._file = job.file
             try:
                 reply = JobReply(self.run(job))
             except StorageError as error:

@@ -62,6 +62,7 @@ from raftify.objects.store.records import (
     ChangeEntry,
     Changes,
     EntryId,
+    FileId,
     Head,
     LoggedTransaction,
     StoreReader,
@@ -129,6 +130,7 @@ class ExecutorJob(Struct, array_like=True):
             recovery, and C would repeat the revisions of B. But this number becomes 2 when the
             first entry of C is applied. The pipeline then requests another start entry.
         restore_id: `Membership.restore_id`. A new value pauses the timers and effects.
+        file: the member's file of records. Only a child process needs it.
     """
 
     id: EntryId
@@ -139,6 +141,7 @@ class ExecutorJob(Struct, array_like=True):
     requests: list[Request]
     recoveries: int = 0
     restore_id: str = ""
+    file: FileId = FileId()
 
 
 class Batch(Struct, array_like=True):

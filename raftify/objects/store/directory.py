@@ -5,7 +5,7 @@ the file can have a mixture of old and new pages, and LMDB cannot detect that. S
 again only after a clean stop (decision 36). The node then gives this class a *checkpoint*: bytes
 that say to which cluster, node and log position the records belong. The directory has these files::
 
-    CURRENT       the name of the file that is in use, also for readers in other processes
+    CURRENT       the name of the file that is in use, for the next start
     1f0c9e2a.mdb  the records; LMDB adds a file with the suffix "-lock"
     CLEAN         the checkpoint and the seal; exists only between a clean stop and the next start
 
@@ -46,7 +46,6 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from struct import Struct
-from threading import Lock
 from typing import Final, NamedTuple
 from zlib import crc32
 
@@ -59,7 +58,7 @@ from raftify.concurrency.files import (
 )
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.lmdb_file import LmdbRecords, Summary
-from raftify.objects.store.records import StoreReader
+from raftify.objects.store.records import FileId, StoreReader
 
 #: The name of this directory within a data directory.
 RECORDS_DIRECTORY: Final = "records"
@@ -168,6 +167,8 @@ class RecordDirectory:
         records = None
         synced = 0
         try:
+            with self._errors():
+                self.path.mkdir(0o700, exist_ok=True)  # another program may have deleted it
             records = LmdbRecords(path)
             for block in blocks:
                 records.append(block)
@@ -229,32 +230,28 @@ class RecordDirectory:
             raise kind(f"cannot write to {self.path}: {error}") from error
 
 
-def open_readers(path: Path) -> Callable[[], StoreReader]:
+def open_readers(path: Path) -> Callable[[FileId], StoreReader]:
     """Return a function that works like `Replica.reader`, for another process than the member's.
 
-    Each reader uses the file that is current when it is opened. A bad record raises
+    The function takes the member's `LmdbRecords.file_id`, and keeps that file open for the next
+    call. It raises StorageError if the directory no longer has the file. A bad record raises
     StorageCorrupted, which the caller must pass on to `Replica.damage`.
 
     Args:
         path: `Replica.path`.
     """
     opened: LmdbRecords | None = None
-    lock = Lock()
 
-    def reader() -> StoreReader:
+    def reader(wanted: FileId) -> StoreReader:
         nonlocal opened
-        with lock:
-            try:
-                while (file := _current_file(path)) != (opened and opened.path):
-                    try:
-                        opened = LmdbRecords(file, readonly=True)
-                    except StorageError:
-                        if file == _current_file(path):  # otherwise it was replaced meanwhile
-                            raise
-            except OSError as error:
-                raise StorageError(f"cannot read the records in {path}: {error}") from error
-            assert opened is not None
-            return opened.reader()
+        if opened is None or opened.file_id != wanted:
+            opened = None  # the process may have no address space for both files
+            records = LmdbRecords(path / wanted.name, readonly=True)
+            if records.file_id != wanted:
+                records.close()
+                raise StorageError(f"{records.path} or its lock file was replaced")
+            opened = records
+        return opened.reader()
 
     return reader
 

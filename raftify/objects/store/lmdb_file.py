@@ -49,9 +49,9 @@ from zlib import crc32
 
 import lmdb
 
-from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, LmdbLocks, private_opener
+from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, LmdbLocks, OpenFiles, private_opener
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.objects.store.records import CLOSED, END, FRAMEWORK, Changes, StoreReader
+from raftify.objects.store.records import CLOSED, END, FRAMEWORK, Changes, FileId, StoreReader
 
 if TYPE_CHECKING:
     from lmdb import _StatDict
@@ -136,7 +136,9 @@ class LmdbRecords:
             on_error.callback(self._environment.close)
             with self._environment.begin():
                 self._locks = LmdbLocks(path)
+            self._files = OpenFiles(path, Path(f"{path}{LOCK_SUFFIX}"))
             on_error.pop_all()
+        self.file_id = FileId(path.name, self._files.inodes)
         #: LMDB's statistics after the last write.
         self._stat = self._environment.stat()
         #: The end of the last page that LMDB has ever used. On Windows, the file is much longer.
@@ -203,8 +205,11 @@ class LmdbRecords:
     def check(self) -> None:
         """Raise StorageCorrupted unless the file is at its last write. This reads only one record.
 
+        A file that was deleted, replaced or truncated counts as damaged, and so does its lock file.
         Only the thread that writes may call this method.
         """
+        if change := self._files.find_change():
+            raise self.damaged(change)
         with self._errors("check", StorageError), self._environment.begin() as transaction:
             self._check_last_write(transaction, transaction.id())
 

@@ -86,6 +86,18 @@ class StoreReader(Reader, Protocol):
         """End the view, on any thread and also twice. Later accesses raise StorageError."""
 
 
+class FileId(Struct, array_like=True, frozen=True):
+    """Identifies the member's file of records for a child process.
+
+    Attributes:
+        inodes: of the file and of its lock file. The name is not sufficient: a copy with that name
+            has an old state, and the member does not see the readers in a copy of the lock file.
+    """
+
+    name: str = ""
+    inodes: tuple[int, ...] = ()
+
+
 class Head(Struct, array_like=True, frozen=True):
     """The values of the last accepted entry.
 

@@ -24,14 +24,15 @@ Invariants:
 - A snapshot or a digest is computed from a reader that later writes do not change, so `apply`
   continues meanwhile.
 - A received snapshot is written to new records, which replace the old ones only when complete.
-- After a bad record was found, `damage` is set. Until the node has rebuilt the records, `reader`
-  raises StorageCorrupted, and `close` does not mark the file as usable for the next start.
+- After a bad record was found, or the file was deleted or replaced, `damage` is set. Until the node
+  has rebuilt the records, `reader` raises StorageCorrupted, and `close` does not mark the file as
+  usable for the next start.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from hashlib import sha256
 from pathlib import Path
 from threading import Lock
@@ -39,7 +40,7 @@ from typing import BinaryIO, Final, Self
 
 from msgspec import MsgspecError, msgpack
 
-from raftify.errors import RejectEntry, StorageCorrupted
+from raftify.errors import RejectEntry, StorageCorrupted, StorageError
 from raftify.objects.store.directory import RECORDS_DIRECTORY, RecordDirectory
 from raftify.objects.store.jobs import WAITING_COUNT, Jobs
 from raftify.objects.store.lmdb_file import LmdbRecords
@@ -220,6 +221,11 @@ class Replica(PersistentStateMachine):
         if self._directory is not None:
             self._directory.clear()
         self._fill(())
+
+    def check_files(self) -> None:
+        if isinstance(self.records, LmdbRecords) and not self.damage:
+            with suppress(StorageError):  # damage is reported to `_on_damage`
+                self.records.check()
 
     def close(self, checkpoint: bytes | None) -> None:
         if self._directory is not None and isinstance(self.records, LmdbRecords):

@@ -523,7 +523,7 @@ class RaftNode(Generic[Machine_co]):
         check = self.storage.directory_check()
         if check is not None:
             coroutines["directory-check"] = watch_log_directory(
-                check, self.context.executors.storage
+                self.context, check, self._snapshots.replace_corrupted, self._persistent.check_files
             )
         return coroutines
 

@@ -178,8 +178,9 @@ class StableStorage(ABC):
     def directory_check(self) -> Callable[[], None] | None:
         """Return a function that raises StorageError if the log directory was deleted or replaced.
 
-        The node calls the function every few seconds on the storage thread. Return None if the
-        store has no files.
+        The node calls the function every few seconds on the storage thread, and stops after that
+        error. But StorageCorrupted means that only the file of the latest snapshot is lost, and the
+        node then takes a new snapshot. Return None if the store has no files.
         """
         return None
 

@@ -142,6 +142,22 @@ class SnapshotFiles:
         elif known != (descriptor.size_bytes, descriptor.crc32):
             raise _wrong_contents(self.path_of(descriptor.file_id), descriptor, known)
 
+    def check_latest(self) -> None:
+        """Raise StorageCorrupted if the file of the latest snapshot is missing or has a wrong size.
+
+        A deleted directory is created again, so that a new snapshot can be written. Call this
+        method on the thread that calls `set_latest`.
+        """
+        with contextlib.suppress(OSError, StorageError):  # the next snapshot reports it
+            self.directory.make()
+        try:
+            if self._latest.file_id:
+                self._check_size(self._latest)
+        except StorageCorrupted:
+            raise
+        except StorageError:
+            pass  # the disk has failed, which the next write reports
+
     def set_latest(self, descriptor: SnapshotDescriptor) -> None:
         """Record the file of the latest snapshot, and delete the file of the previous one."""
         before, self._latest = self._latest, descriptor

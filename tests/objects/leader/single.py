@@ -1,4 +1,4 @@
-"""A cluster of one member that runs its commands in a child process."""
+"""A cluster of one member that by default runs its commands in a child process."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from tests.objects.leader.hazards import Hazards
 from tests.support.ports import free_address
 
 
-def single(kind: Any, path: Path) -> Node[Hazards]:
+def single(kind: Any, path: Path, *, subprocess: bool = True) -> Node[Hazards]:
     address, config = free_address(), Config(tick_interval=0.01)
     return Node(
-        kind, address=address, cluster=address, data_dir=path, config=config, subprocess=True
+        kind, address=address, cluster=address, data_dir=path, config=config, subprocess=subprocess
     )

@@ -415,10 +415,12 @@ READ_ON_DEMAND = """
 import sys
 from pathlib import Path
 from raftify.objects.store.directory import open_readers
+from raftify.objects.store.records import FileId
 
 new_reader, readers = open_readers(Path(sys.argv[1])), []
-for _ in sys.stdin:
-    readers.append(new_reader())
+for line in sys.stdin:
+    name, *inodes = line.split()
+    readers.append(new_reader(FileId(name, tuple(map(int, inodes)))))
     print(b"".join(reader.get(b"a") for reader in readers).decode(), flush=True)
 """
 
@@ -430,7 +432,9 @@ def test_another_process_reads_across_an_install_and_leaves_no_reader(on_disk: R
 
         def read() -> bytes:
             assert child.stdin and child.stdout  # noqa: PT018 - for the type checker
-            os.write(child.stdin.fileno(), b"\n")
+            assert isinstance(on_disk.records, LmdbRecords)
+            file = on_disk.records.file_id
+            os.write(child.stdin.fileno(), "{} {} {}\n".format(file.name, *file.inodes).encode())
             return child.stdout.readline().strip()
 
         apply(on_disk, Changes({b"a": b"1"}))

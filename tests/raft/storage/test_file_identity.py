@@ -17,6 +17,7 @@ from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.lmdb.storage import LmdbStorage
 from raftify.raft.storage.memory import MemStorage
 from tests.raft.storage.making import IDENTITY, MEMBERS
+from tests.support.other_programs import delete, replace_by_copy, truncate
 
 pytestmark = pytest.mark.skipif(
     sys.platform == "win32", reason="Windows removes no file that is open"
@@ -94,13 +95,17 @@ def test_replaced_directory_is_detected(check: Callable[[], None], tmp_path: Pat
         check()
 
 
-def test_replaced_log_file_is_detected(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["log.mdb", "log.mdb-lock", "LOCK"])
+@pytest.mark.parametrize("harm", [delete, replace_by_copy, truncate])
+def test_a_single_lost_file_is_detected(
+    tmp_path: Path, name: str, harm: Callable[[Path], None]
+) -> None:
     storage = _lmdb(tmp_path)
     check = storage.directory_check()
     assert check is not None
-    shutil.copy(tmp_path / "log.mdb", tmp_path / "copy")
-    (tmp_path / "copy").replace(tmp_path / "log.mdb")
-    with pytest.raises(StorageError, match=r"log\.mdb is not the file"):
+    check()
+    harm(tmp_path / name)
+    with pytest.raises(StorageError, match=f"{name} (does not exist|is not the|was truncated)"):
         check()
     storage.close()
 

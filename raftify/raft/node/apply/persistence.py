@@ -15,7 +15,8 @@ restores the latest snapshot.
 
 While the node runs, each tick asks whether the state machine has reported damaged files or a full
 disk. In both cases, a leader tries to transfer its leadership. The tick also wakes the applier,
-which rebuilds a damaged state. The wait for disk space is in `StateMachineRunner`.
+which rebuilds a damaged state. The wait for disk space is in `StateMachineRunner`. After each
+check of the log directory, the state machine can check that its own files are still in place.
 
 Invariants:
 
@@ -81,6 +82,8 @@ class PersistentState:
         self._is_open = False
         #: The latest attempt to transfer the leadership. Only one attempt runs at a time.
         self._transferring: asyncio.Task[None] | None = None
+        #: The latest call of the state machine's `check_files`.
+        self._checking: asyncio.Future[None] | None = None
 
     async def open(self) -> Checkpoint | None:
         """Continue with the stored state, and return its checkpoint.
@@ -157,6 +160,16 @@ class PersistentState:
         if self._state.is_leader and (self._transferring is None or self._transferring.done()):
             self._transferring = asyncio.create_task(self._transfer.transfer_unless_recent())
             self._context.background.add(self._transferring, "transfer leadership")
+
+    def check_files(self) -> None:
+        """Start the state machine's `check_files`, unless the last call still waits for the thread.
+
+        The call does not take the runner's lock, because it neither reads nor changes the state.
+        """
+        machine = self._runner.persistent
+        if machine is not None and (self._checking is None or self._checking.done()):
+            self._checking = self._context.executors.machine.run(machine.check_files)
+            self._context.background.add(self._checking, "check the files of the state")
 
     async def close(self, log_bytes: int) -> None:
         """Close the state machine. Pass it a checkpoint if the next start may use its files.

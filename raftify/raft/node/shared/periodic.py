@@ -2,10 +2,9 @@
 
 `run_ticker` calls a list of functions at a fixed interval, such as the `on_tick` methods of the
 parts. It does not make up for all ticks that a pause has missed. `watch_log_directory` runs a check
-of the storage every 2 s, which detects a deleted or replaced directory.
+of the storage every 2 s, because another program can delete, replace or truncate its files.
 
-Both run until they are cancelled, and catch no exception. `RaftNode` starts them, and stops the
-node if one of them fails.
+Both run until they are cancelled. `RaftNode` starts them, and stops the node if one of them fails.
 """
 
 from __future__ import annotations
@@ -14,9 +13,11 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftify.concurrency.threads import SerialExecutor
+from raftify.core.types import Snapshot
+from raftify.errors import StorageCorrupted
+from raftify.raft.node.shared.context import NodeContext
 
-#: Seconds between two checks of the log directory. Each makes two system calls.
+#: Seconds between two checks of the log directory. Each makes a few system calls.
 _DIRECTORY_CHECK_INTERVAL: Final = 2.0
 
 
@@ -41,11 +42,26 @@ async def run_ticker(
         due = max(due + interval, loop.time())
 
 
-async def watch_log_directory(check: Callable[[], None], worker: SerialExecutor) -> None:
-    """Call `check` regularly on the storage thread; raise the StorageError that it raises.
+async def watch_log_directory(
+    context: NodeContext,
+    check: Callable[[], None],
+    replace_snapshot: Callable[[Snapshot, Exception], None],
+    check_state: Callable[[], None],
+) -> None:
+    """Check the node's files regularly. Raise StorageError if the log was deleted or replaced.
 
-    Another program may delete or replace the log directory of a running node.
+    Args:
+        check: the result of `StableStorage.directory_check`.
+        replace_snapshot: is called if the file of the latest snapshot is lost. The log before that
+            snapshot is compacted, so the node could not start again without a new one.
+        check_state: starts the check of the state machine's files. It follows the check of the log,
+            because a repair must not write into a directory that has replaced this node's.
     """
     while True:
         await asyncio.sleep(_DIRECTORY_CHECK_INTERVAL)
-        await worker.run(check)
+        snapshot = context.storage.latest_snapshot()
+        try:
+            await context.executors.storage.run(check)
+        except StorageCorrupted as error:
+            replace_snapshot(snapshot, error)
+        check_state()

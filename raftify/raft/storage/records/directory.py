@@ -47,9 +47,15 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from io import FileIO
 from pathlib import Path
-from typing import Final, Self
+from typing import Final
 
-from raftify.concurrency.files import private_opener, reject_links, sync_file
+from raftify.concurrency.files import (
+    LOCK_SUFFIX,
+    OpenFiles,
+    private_opener,
+    reject_links,
+    sync_file,
+)
 from raftify.errors import (
     ConfigError,
     NotALogDirectory,
@@ -148,7 +154,11 @@ class LogDirectory:
             files = SnapshotFiles(LocalDirectory(path / SNAPSHOT_DIRECTORY))
             # If `database` is a directory, the files in it are not included: RocksDB replaces them
             # during its normal work.
-            identity = FileIdentity.of(path, path / LOCK_FILE, database)
+            in_use = [path / LOCK_FILE, database]
+            if database.name == DATA_FILE:
+                # A `LogReader` can read safely only with the node's table of readers.
+                in_use.append(path / (DATA_FILE + LOCK_SUFFIX))
+            identity = FileIdentity(path, *in_use)
             directory = cls.from_environment(
                 lock, environment, files, OriginFile(path), LocalTailFile(path, identity), identity
             )
@@ -260,7 +270,7 @@ def _check_has_no_data(path: Path) -> None:
     """Raise ConfigError if `path` has any data, except the remains of an interrupted restore."""
     names = {child.name for child in path.iterdir()} - {LOCK_FILE, "lost+found", _RESTORE_DIRECTORY}
     if _MOVING_DIRECTORY in names:
-        names -= {_MOVING_DIRECTORY, *_RESTORED_NAMES, DATA_FILE + "-lock"}
+        names -= {_MOVING_DIRECTORY, *_RESTORED_NAMES, DATA_FILE + LOCK_SUFFIX}
     # A restore would delete or overwrite the target of a link.
     names |= {child.name for child in path.iterdir() if child.is_symlink()}
     if names:
@@ -391,7 +401,7 @@ class LocalTailFile:
 
     def __init__(self, directory: Path, identity: FileIdentity | None = None) -> None:
         self.path = directory / TAIL_FILE
-        self._directory = identity or FileIdentity(directory, ())
+        self._directory = identity or FileIdentity(directory)
         #: The identity of the file that `create` has made; None if that file is not open.
         self._identity: FileIdentity | None = None
         self._file: FileIO | None = None
@@ -422,7 +432,7 @@ class LocalTailFile:
             raise
         sync_directory(self.path.parent)
         self._file = FileIO(self.path, "r+", opener=private_opener)
-        self._identity = FileIdentity.of(self.path.parent, self.path)
+        self._identity = FileIdentity(self.path.parent, self.path)
 
     def write(self, offsets: tuple[int, int], data: bytes) -> None:
         assert self._file is not None
@@ -582,48 +592,22 @@ else:
         return True
 
 
-@dataclass(frozen=True, slots=True)
-class FileIdentity:
-    """The device and inode numbers of open files, to notice when they are deleted or replaced.
+class FileIdentity(OpenFiles):
+    """Open files of the log in `directory`, which must stay in place while the node runs."""
 
-    A process can still read and write an open file after it was deleted, but the data is lost when
-    the process ends.
-    """
-
-    directory: Path
-    #: Path, and the pair of device and inode number.
-    files: tuple[tuple[Path, tuple[int, int]], ...]
-
-    @classmethod
-    def of(cls, directory: Path, *paths: Path) -> Self:
-        """Return the identity of the files at `paths`. Raises OSError."""
-        return cls(directory, tuple((path, _device_and_inode(path)) for path in paths))
+    def __init__(self, directory: Path, *paths: Path) -> None:
+        super().__init__(*paths)
+        self._directory = directory
 
     def check(self) -> None:
-        """Raise StorageError if a file was deleted, moved or replaced.
+        """Raise StorageError if a file was deleted, moved, replaced or truncated.
 
         Can be called from any thread. It may wait for the disk.
         """
-        for path, number in self.files:
-            try:
-                found = _device_and_inode(path)
-            except (FileNotFoundError, NotADirectoryError):
-                raise self._lost(f"{path} does not exist") from None
-            except OSError:
-                # The disk failed. The next write reports it.
-                continue
-            if found != number:
-                raise self._lost(f"{path} is not the file that this node opened")
-
-    def _lost(self, reason: str) -> StorageError:
-        return StorageError(
-            f"the log directory {self.directory} was deleted, moved or replaced while the node was "
-            f"running: {reason}. The node stops, because data that it writes now would be lost. If "
-            "the directory was moved, move it back. Then start the node again: if the directory is "
-            "empty, Raft.open receives the data from the other nodes"
-        )
-
-
-def _device_and_inode(path: Path) -> tuple[int, int]:
-    stat = path.stat()
-    return stat.st_dev, stat.st_ino
+        if change := self.find_change():
+            raise StorageError(
+                f"the log directory {self._directory} was deleted, moved or replaced while the "
+                f"node was running: {change}. The node stops, because data that it writes now "
+                "would be lost. If the directory was moved, move it back. Then start the node "
+                "again: if the directory is empty, Raft.open receives the data from the other nodes"
+            )

@@ -274,6 +274,7 @@ class RecordStorage(StableStorage):
         def check() -> None:
             identity.check()
             self._tail.file.check()
+            self._files.check_latest()
 
         return check
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -13,6 +14,8 @@ from raftify.errors import StorageError
 from raftify.raft.node.shared import periodic
 from raftify.raft.storage.records.directory import FileIdentity
 from tests.support.local_cluster import LocalCluster
+from tests.support.other_programs import delete, truncate
+from tests.support.simulation import until
 
 pytestmark = [
     pytest.mark.real,
@@ -78,3 +81,28 @@ async def test_the_node_continues_if_the_directory_is_unchanged(
         await node.raft.make_snapshot()
         await asyncio.wait_for(checks.get(), 20)
         assert not node.task.done()
+
+
+@pytest.mark.parametrize(
+    ("pattern", "harm"),
+    [("snapshots", delete), ("snapshots/*.snapshot", delete), ("snapshots/*.snapshot", truncate)],
+)
+async def test_a_lost_snapshot_is_replaced_so_that_the_node_can_start_again(
+    tmp_path: Path, pattern: str, harm: Callable[[Path], None]
+) -> None:
+    async with LocalCluster(tmp_path, snapshot_keep_entries=0) as cluster:
+        node = await cluster.bootstrap()
+        await node.raft.propose(b"x")
+        await node.raft.make_snapshot()
+        old = snapshot_names(node.log_dir)
+        harm(next(node.log_dir.glob(pattern)))
+        await until(lambda: bool(snapshot_names(node.log_dir) - old), 20)
+        await node.raft.make_snapshot()  # waits until the new file is the latest snapshot
+        await cluster.stop(node)
+        again = cluster.restart(node)
+        await again.raft.read_index(timeout=20)
+        assert again.machine.order == ["x"]
+
+
+def snapshot_names(directory: Path) -> set[str]:
+    return {file.name for file in directory.glob("snapshots/*.snapshot")}

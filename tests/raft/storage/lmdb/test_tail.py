@@ -6,7 +6,7 @@ import errno
 import os
 import shutil
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +26,7 @@ from raftify.raft.storage.records.tail import PAGE_BYTES
 from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.disk.files import ProcessIsDead
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries
+from tests.support.other_programs import delete, replace_by_copy, truncate
 
 #: The first append creates the file, so the entries from 3 to `LAST` are only there.
 LAST = 7
@@ -201,12 +202,15 @@ def test_the_data_of_an_entry_cannot_forge_a_record(storage: LmdbStorage, tmp_pa
         assert recovered.last_index() == storage.last_index()
 
 
-def test_a_file_that_is_deleted_while_the_node_runs_loses_nothing(storage: LmdbStorage) -> None:
+@pytest.mark.parametrize("harm", [delete, replace_by_copy, truncate])
+def test_a_file_that_is_lost_while_the_node_runs_loses_nothing(
+    storage: LmdbStorage, harm: Callable[[Path], None]
+) -> None:
     check = storage.directory_check()
     assert check is not None
     check()
-    (path_of(storage) / "log.tail").unlink()
-    with pytest.raises(StorageError, match=r"log\.tail does not exist"):
+    harm(path_of(storage) / "log.tail")
+    with pytest.raises(StorageError, match=r"log\.tail (does not exist|is not the|was truncated)"):
         check()
     storage.close()
     check_log(path_of(storage), LAST)
