@@ -43,6 +43,7 @@ from raftify.errors.timeouts import timed_out
 from raftify.objects.caller import R, S, StateCaller
 from raftify.objects.jobs.effect_runs import EffectRuns
 from raftify.objects.jobs.operation import checked_step, report_jobs
+from raftify.objects.jobs.survival import SurvivalReports
 from raftify.objects.leader.executor import MAX_ENTRY_BYTES
 from raftify.objects.leader.pipeline import Pipeline
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
@@ -108,11 +109,13 @@ class MemberService:
         # pauses would take time from the commands.
         create_thread = partial(environment.create_thread, _EFFECT_THREAD, computes=False)
         effects = EffectRuns(definition, create_thread, self._threads.background, logger)
+        reports = SurvivalReports(raft.request, self._threads.background, config.election_timeout)
         self._pipeline = Pipeline(
             raft,
             definition,
             self._runner,
             effects,
+            reports,
             environment.clocks,
             logger,
             starts_jobs=environment.starts_jobs,
@@ -125,9 +128,14 @@ class MemberService:
         reporting = report_jobs(raft, definition, environment.clocks, self._read_records)
         self._threads.background.add(asyncio.create_task(reporting), "count the jobs")
         raft.serve(
-            Service(request=self.request, start_query=self._start_query, stream=self.history.stream)
+            Service(
+                request=self.request,
+                start_query=self._start_query,
+                stream=self.history.stream,
+                stop=self._pipeline.scheduler.stop,
+            )
         )
-        raft.on_leader_change(self._pipeline.lead)
+        raft.on_leader_change(self._pipeline.lead, reports.end_term)
         self._closing = asyncio.create_task(self._close_after(raft), name="raftify-member")
 
     async def wait_until_closed(self) -> None:

@@ -18,7 +18,8 @@ from typing import Final
 #: Begins a call with an idempotency key, after the header of the session. One byte with the length
 #: of the key, the key and the call follow.
 KEY_PREFIX: Final = b"\xc1k"
-#: Begins an operator's request to retry, drop or resume jobs. An encoded `Operate` follows.
+#: Begins an operator's request to retry, drop or resume jobs. An encoded `Operate` follows,
+#: or the `Survived` of a former leader.
 OPERATE_PREFIX: Final = b"\xc1jobs"
 #: Begins an operator's request to accept a shape. "?" or "!" and the name of the shape follow.
 ACCEPT_PREFIX: Final = b"\xc1accept"

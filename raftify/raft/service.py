@@ -111,6 +111,10 @@ class Service:
             The node takes the next message when the client asks for it, which costs a round trip.
             So put all available data into one message, up to `Config.max_proposal_bytes`. If the
             client has gone, the node cancels the iterator's current step and releases the iterator.
+        stop: the coroutine function `stop()` does the last work before a clean stop. The node calls
+            it once in `Raft.quit`, after the transfer of its leadership. It can still make requests
+            and, if this node still leads, append entries. The node cancels it after
+            `Config.shutdown_timeout`, or as soon as it knows no leader.
 
     Raises:
         ConfigError: a handler is not callable, or `start_query` is a coroutine function.
@@ -119,9 +123,10 @@ class Service:
     request: StartRequest | None = None
     start_query: StartQuery | None = None
     stream: Callable[[bytes], AsyncIterator[bytes]] | None = None
+    stop: Callable[[], Awaitable[object]] | None = None
 
     def __post_init__(self) -> None:
-        for handler in (self.request, self.start_query, self.stream):
+        for handler in (self.request, self.start_query, self.stream, self.stop):
             if handler is not None and not callable(handler):
                 raise ConfigError(f"a handler must be a function, not {short_repr(handler)}")
         if inspect.iscoroutinefunction(self.start_query):  # its coroutine would never run

@@ -2,6 +2,7 @@
 
     scheduler.py    on the leader's event loop: asks for the jobs that are due, and starts them
     effect_runs.py  runs the attempts of effects
+    survival.py     reports that a term has ended for another reason than a job
     steps.py        in the executor: the transactions that begin and end attempts
     idempotency.py  in the executor: calls with a key
     operation.py    the numbers and problems for `status`, and the request of `raftify-cli jobs`

@@ -21,7 +21,8 @@ the last one, so that the operator learns it before this member becomes leader.
 
 `raftify-cli jobs` sends `operate_request` to retry or drop a dead letter, or to resume the jobs.
 `checked_step` admits it only from an administrator, and the executor runs it as a transaction
-(`steps.py`). `raftify-cli jobs list` does not use this module: it reads pages of records.
+(`steps.py`). A former leader sends its report in the same way (`survival.py`). `raftify-cli jobs
+list` does not use this module: it reads pages of records.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from typing import Final, NamedTuple
 from msgspec import MsgspecError, msgpack
 
 from raftify.errors import PermissionDenied, RaftifyError, Rejected
-from raftify.objects.jobs.steps import Operate
+from raftify.objects.jobs.steps import Operate, Survived
 from raftify.objects.prefixes import OPERATE_PREFIX
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.effects import EFFECTS
@@ -53,6 +54,8 @@ _MAX_LATE: Final = 1000
 #: Seconds between two counts.
 _INTERVAL: Final = 1.0
 
+_decode_request: Final = msgpack.Decoder(Operate | Survived).decode
+
 _PAUSED: Final = (
     "jobs are paused after a restore, so no timer, periodic command or effect runs. Unless this is "
     "a drill, run `raftify-cli jobs resume ADDR`"
@@ -68,20 +71,20 @@ _MISSING: Final = (
 )
 
 
-def operate_request(step: Operate) -> bytes:
+def operate_request(step: Operate | Survived) -> bytes:
     """Return the request for `step`. Its response is empty, or a failure."""
     return OPERATE_PREFIX + msgpack.encode(step)
 
 
-def checked_step(request: bytes, caller: Caller) -> Operate:
+def checked_step(request: bytes, caller: Caller) -> Operate | Survived:
     """Return the step of an `operate_request`, or raise PermissionDenied or Rejected."""
     if not caller.is_administrator:
         raise PermissionDenied("only an administrator can retry, drop or resume jobs")
     try:
-        step = msgpack.decode(request[len(OPERATE_PREFIX) :], type=Operate)
+        step: Operate | Survived = _decode_request(request[len(OPERATE_PREFIX) :])
     except (MsgspecError, ValueError, RecursionError) as error:
         raise Rejected(f"invalid request for jobs: {error}") from None
-    if len(step.name.encode()) > MAX_NAME_BYTES:
+    if isinstance(step, Operate) and len(step.name.encode()) > MAX_NAME_BYTES:
         raise Rejected(f"the name of a job has at most {MAX_NAME_BYTES} bytes")
     return step
 

@@ -24,8 +24,8 @@ Invariants:
 - Each claim lists the attempts of effects that this leader still runs, so that it does not take
   them for attempts of a failed leader, and start them again.
 - The end of the leadership cancels the `async` effects. An effect on a thread continues, but its
-  result is not stored. The next leader finds these attempts in the records, and counts them as
-  failed.
+  result is not stored. The next leader finds these attempts in the records, and repeats them.
+  `SurvivalReports` keeps them from counting against the jobs.
 """
 
 from __future__ import annotations
@@ -37,9 +37,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftify.errors import RaftifyError
+from raftify.errors import QuotaExceeded, RaftifyError, Rejected
 from raftify.objects.jobs.effect_runs import EffectRuns
 from raftify.objects.jobs.steps import Claim, JobStep, RunTimer, decode_claimed
+from raftify.objects.jobs.survival import SurvivalReports
 from raftify.objects.state.context import Context
 from raftify.objects.store.jobs import JobRecord
 
@@ -52,6 +53,8 @@ _MIN_WAIT: Final = 0.001
 _MAX_PAUSE: Final = 3600.0
 #: Seconds until the next claim after a failed step.
 _RETRY_DELAY: Final = 0.5
+#: Stands for the keys of the jobs that a claim with an unknown result can have begun.
+_UNKNOWN_JOBS: Final = ""
 
 
 class Scheduler:
@@ -68,14 +71,23 @@ class Scheduler:
         submit: Callable[[JobStep], asyncio.Future[bytes]],
         clocks: Callable[[], tuple[float, float]],
         effects: EffectRuns,
+        reports: SurvivalReports,
     ) -> None:
         self._submit = submit
         self._clocks = clocks
         self._effects = effects
+        self._reports = reports
         self._background = effects.background
         effects.on_free = self.wake
         #: The attempts of effects, by the key of their job, until their `EndEffect` is applied.
         self._attempts: dict[str, asyncio.Task[None]] = {}
+        #: The names of those of these jobs that have had unfinished attempts, by their keys.
+        self._suspects: dict[str, str] = {}
+        #: The submitted runs of timers that have not ended.
+        self._runs: dict[asyncio.Future[bytes], None] = {}
+        self._task: asyncio.Task[None] | None = None
+        self._term = 0
+        self._is_stopping = False
         #: The next claim is due at this time of the wall clock, or at this elapsed time.
         self._next_time = self._next_elapsed = math.inf
         self._changed = asyncio.Event()
@@ -86,11 +98,29 @@ class Scheduler:
             self._next_time = time
             self._changed.set()
 
-    def start(self) -> asyncio.Task[None]:
-        """Start jobs until the task is cancelled. That also cancels the `async` effects."""
-        task = asyncio.create_task(self._run(), name="raftify-scheduler")
-        self._background.add(task, "start the jobs that are due")
-        return task
+    def start(self, term: int) -> None:
+        """Start jobs as the leader of `term`, until `cancel`."""
+        if self._is_stopping:
+            return
+        self._term = term
+        self._task = asyncio.create_task(self._run(), name="raftify-scheduler")
+        self._background.add(self._task, "start the jobs that are due")
+
+    def cancel(self) -> None:
+        """Start no further job, and cancel the `async` effects."""
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+
+    async def stop(self) -> None:
+        """Cancel the jobs before a clean stop, and wait until the open attempts are reported."""
+        self._is_stopping = True
+        self.cancel()
+        # The report would wait behind these steps if this member still leads.
+        for run in [*self._runs]:
+            run.cancel()
+        self._reports.end_term(self._term)
+        await self._reports.finish()
 
     async def _run(self) -> None:
         try:
@@ -110,37 +140,63 @@ class Scheduler:
         """Submit one claim, start its jobs, and note when the next claim is due."""
         self._next_time = math.inf
         # The unary plus omits the effects whose count is zero.
-        step = Claim({**+self._effects.busy}, {*self._attempts})
-        claimed = decode_claimed(await self._submit(step))
+        busy = {**+self._effects.busy}
+        step = Claim(busy, {*self._attempts}, [*self._suspects.values()], self._term)
+        self._reports.begin(_UNKNOWN_JOBS)
+        try:
+            claimed = decode_claimed(await self._submit(step))
+        except Rejected:
+            self._reports.end(_UNKNOWN_JOBS)
+            raise
+        self._reports.end(_UNKNOWN_JOBS)
         self._next_elapsed = min(claimed.next_elapsed, self._clocks()[1] + _MAX_PAUSE)
         self.wake(claimed.next_time)
         for job in claimed.jobs:
+            self._reports.begin(job.key)
             if job.effect:
                 context = Context(*claimed.context)
                 context._key = job.key
                 attempt = asyncio.create_task(self._attempt(job, context), name="raftify-effect")
                 self._attempts[job.key] = attempt
+                if job.lost:
+                    self._suspects[job.key] = job.name
                 self._background.add(attempt, f"run the effect {job.effect}")
                 attempt.add_done_callback(partial(self._on_attempt_end, job.key))
             else:
                 # Do not wait for the run, so that the next claim can share its entry. That claim
                 # also finds the time of the next attempt if the command has failed.
                 run = self._submit(RunTimer(job.name, job.key, job.attempts, job.command))
-                run.add_done_callback(lambda run: run.cancelled() or run.exception())
+                self._runs[run] = None
+                run.add_done_callback(partial(self._on_run_end, job.key))
                 self.wake()
         # Let the new tasks start, so that the next claim has their calls in `busy`.
         await asyncio.sleep(0)
 
     async def _attempt(self, job: JobRecord, context: Context) -> None:
         end = await self._effects.attempt(job, context)
-        # If the end is not stored, a later claim finds the job still running, and counts the
-        # attempt as lost.
+        # If the end is not stored, a later claim finds the job still running, and repeats it.
         with suppress(RaftifyError):
-            await self._submit(end)
+            while not await self._store(end):  # noqa: ASYNC110 - free space has no event
+                await asyncio.sleep(_RETRY_DELAY)
+            self._reports.end(job.key)
+
+    async def _store(self, step: JobStep) -> bool:
+        """Submit `step`. Return False if the storage has no space for it."""
+        try:
+            await self._submit(step)
+        except QuotaExceeded:
+            return False
+        return True
+
+    def _on_run_end(self, key: str, run: asyncio.Future[bytes]) -> None:
+        del self._runs[run]
+        if not run.cancelled() and run.exception() is None:
+            self._reports.end(key)
 
     def _on_attempt_end(self, key: str, attempt: asyncio.Task[None]) -> None:
         if self._attempts.get(key) is attempt:
             del self._attempts[key]
+            self._suspects.pop(key, None)
         self.wake()
 
     async def _wait_until_due(self, claimed_at: float) -> None:

@@ -13,15 +13,22 @@ module, which are called *steps*. The executor runs them like commands:
 - `EndEffect` stores the outcome of an effect. If the program has named a command for the result
   with `then`, a success turns the job into a timer for that command. Otherwise it deletes the job.
 - `Operate` retries or drops a dead letter, or resumes the jobs after a restore.
-
-For example, node 1 commits attempt 1 of a timer, and crashes in its command. Node 2 finds the timer
-still RUNNING when the next attempt is due. It counts an unfinished attempt, and claims the timer
-without other timers. The third unfinished attempt makes the timer a dead letter.
+- `Survived` stores that the leader of a term was not stopped by its jobs (`survival.py`).
 
 After an ordinary failure, a job is repeated after 1 s, 2 s, 4 s and so on, up to 10 min. A timer
-has ten attempts, and an effect has its `attempts`. After the last one, the job is a dead letter.
-But if the command for an effect's result accepts an `EffectFailure`, that command gets the failure
-instead. An unfinished attempt of an effect is an ordinary failure, so the effect can run again.
+can fail ten times, and an effect as often as its `attempts` say. Then the job is a dead letter. But
+if the command for an effect's result accepts an `EffectFailure`, that command gets the failure
+instead.
+
+An attempt can also be *unfinished*: a timer exceeds its time limit or loses its child process, or a
+term ends during the attempt, and its leader does not report that it has survived. The third
+unfinished attempt ends a job like its last failure. A crash interrupts all running jobs, and any of
+them can be the cause. So a job with unfinished attempts is a *suspect*. A suspect timer is claimed
+without other timers. The last attempt of a suspect does not overlap with any other suspect.
+
+For example, the effects A and B run on node 1, and A crashes the process. Node 2 finds both still
+RUNNING, starts them again, and crashes, too. The next leader runs them one after the other. B
+succeeds, and A crashes a third leader, and becomes a dead letter.
 
 Invariants:
 
@@ -32,17 +39,20 @@ Invariants:
 - After its result is stored, an effect does not run again, even if the command for it fails.
 - A job never starts before its `time` on the leader's wall clock, and none is claimed while the
   jobs are paused after a restore.
+- An attempt counts against a job only if the job can have caused its end. It does not count if the
+  leader has survived it, or if the storage quota has refused its changes.
 - A periodic command has at most one job, and runs once for any number of missed periods. The next
-  period replaces its dead letter, unless that job had three unfinished attempts.
+  period replaces its dead letter. After unfinished attempts, it does so only after a pause, which
+  doubles with each further one, and the new job ends at its first unfinished attempt.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterator
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
-from msgspec import Struct, msgpack, structs
+from msgspec import Meta, Struct, msgpack, structs
 
 from raftify.errors import RaftifyError, Rejected
 from raftify.errors.text import short_line
@@ -64,15 +74,21 @@ from raftify.objects.store.jobs import (
 from raftify.objects.store.records import Changes, Reader
 from raftify.objects.values.methods import encode_failure, failure_message, is_failure
 
-#: The maximum number of attempts of a timer. Their delays add up to more than eight minutes, so a
+#: The maximum number of failures of a timer. Their delays add up to more than eight minutes, so a
 #: timer survives a rolling release during which the leader lacks its command.
 TIMER_ATTEMPTS: Final = 10
-#: A timer also becomes a dead letter after this number of attempts that did not end, for example by
+#: A job also becomes a dead letter after this number of attempts that did not end, for example by
 #: a crash or the time limit. The limit is low, because each such attempt stops all commands.
 MAX_UNFINISHED: Final = 3
 #: Seconds before the second attempt. The delay doubles with each attempt, up to the maximum.
 _FIRST_DELAY: Final = 1.0
 _MAX_DELAY: Final = 600.0
+#: Seconds for which a job waits for the report of a former leader, before a lost attempt ends it.
+_REPORT_SECONDS: Final = 10.0
+#: Seconds for which a periodic command pauses after `MAX_UNFINISHED` unfinished attempts. The pause
+#: doubles with each further one, up to the maximum.
+_FIRST_PAUSE: Final = 60.0
+_MAX_PAUSE: Final = 6 * 3600.0
 #: One `Claim` takes at most this number of timers, and of jobs of each effect.
 _CLAIM_JOBS: Final = 64
 #: A `Claim` takes no further job after its jobs have exceeded these bytes, because it writes each
@@ -80,7 +96,7 @@ _CLAIM_JOBS: Final = 64
 _CLAIM_BYTES: Final = 256 << 10
 #: About the bytes of a job's records without its calls.
 _JOB_BYTES: Final = 512
-_LOST: Final = "its leader stopped or lost its role during the attempt"
+_LOST: Final = "its leader crashed, was blocked or became unreachable during the attempt"
 
 
 class Claim(Struct, array_like=True, tag=True):
@@ -90,10 +106,14 @@ class Claim(Struct, array_like=True, tag=True):
         busy: for each effect, the number of its calls that have not ended on this member.
         running: the keys of the jobs whose effects this leader still runs. Such an attempt is not
             lost, even if its `retry_at` has passed.
+        suspects: the names of those running jobs that have had unfinished attempts.
+        term: the term of this leader.
     """
 
     busy: dict[str, int] = {}
     running: set[str] = set()
+    suspects: list[str] = []
+    term: int = 0
 
 
 class Claimed(Struct, array_like=True):
@@ -153,7 +173,13 @@ class Operate(Struct, array_like=True, tag=True):
     name: str = ""
 
 
-JobStep = Claim | RunTimer | EndEffect | Operate
+class Survived(Struct, array_like=True, tag=True):
+    """The report of the leader of `term` that the end of this term was not caused by a job."""
+
+    term: Annotated[int, Meta(ge=1)]
+
+
+JobStep = Claim | RunTimer | EndEffect | Operate | Survived
 decode_step: Final = msgpack.Decoder(JobStep).decode
 decode_claimed: Final = msgpack.Decoder(Claimed).decode
 
@@ -188,6 +214,10 @@ class StepTransaction:
         self._jobs = Jobs(self._view)
         self._outcome = CommandOutcome(b"", "")
         self._claimed_bytes = 0
+        #: During a `Claim`: the leader's term, and the highest number of unfinished attempts among
+        #: the jobs that run.
+        self._term = 0
+        self._running_unfinished = 0
 
     def run(self, step: JobStep, failure: str = "") -> CommandOutcome:
         """Return the outcome of `step`.
@@ -203,6 +233,9 @@ class StepTransaction:
             self._outcome.result = msgpack.encode(self._claim(step))
         elif isinstance(step, Operate):
             self._operate(step)
+        elif isinstance(step, Survived):
+            if self._jobs.counts()[0]:
+                self._jobs.add_survived_term(step.term)
         elif (job := self._jobs.get(step.name)) is not None and job.key == step.key:
             is_current = job.state is JobState.RUNNING and job.attempts == step.attempt
             if isinstance(step, RunTimer) and is_current:
@@ -239,6 +272,23 @@ class StepTransaction:
         delay = min(_FIRST_DELAY * 2.0 ** min(attempts - 1, 32), _MAX_DELAY)
         return round(self._elapsed + delay, 6)
 
+    def _lost_terms(self, job: JobRecord) -> tuple[int, ...]:
+        """Return the terms whose end the job can have caused.
+
+        An attempt of the current term has not stopped its leader. It can be due nevertheless, if
+        the log has refused the step that ends it.
+        """
+        terms = job.lost
+        is_earlier = job.state is JobState.RUNNING and job.term < self._term
+        if is_earlier and job.term not in terms:
+            terms += (job.term,)
+        survived = self._jobs.survived_terms() if terms else ()
+        return tuple(term for term in terms if term not in survived)
+
+    def _unfinished(self, job: JobRecord) -> int:
+        """Return the number of the unfinished attempts that count against a job."""
+        return job.unfinished + len(self._lost_terms(job))
+
     # -- the start of attempts --------------------------------------------------------------
 
     def _claim(self, step: Claim) -> Claimed:
@@ -248,6 +298,9 @@ class StepTransaction:
         self._jobs.records |= expired.records
         if self._jobs.is_paused():
             return claimed
+        self._term = step.term
+        suspects = filter(None, map(self._jobs.get, step.suspects))
+        self._running_unfinished = max(map(self._unfinished, suspects), default=0)
         periods = self._jobs.periods()
         for number, command in enumerate(self._definition.periods):
             period = self._start_period(command, number, periods.pop(command, None))
@@ -288,11 +341,16 @@ class StepTransaction:
         elif (due := next_time(every, start)) <= now:
             start, old = period_start(every, due, now), self._jobs.get(name)
             # Skip this period if the last job still waits or runs. The new job replaces a dead
-            # letter, unless that one has hung or crashed: the command then waits for an operator.
-            if old is None or (old.state is JobState.DEAD and old.unfinished < MAX_UNFINISHED):
-                call = self._definition.commands[command].encode_call((), {})
-                job = self._origin.new_job(number, due)
-                self._jobs.replace(old, structs.replace(job, name=name, command=command, call=call))
+            # letter, but only after its pause. It inherits the count of the unfinished attempts.
+            if old is None or (old.state is JobState.DEAD and old.retry_at <= self._elapsed):
+                job = structs.replace(
+                    self._origin.new_job(number, due),
+                    name=name,
+                    command=command,
+                    call=self._definition.commands[command].encode_call((), {}),
+                    unfinished=0 if old is None else self._unfinished(old),
+                )
+                self._jobs.replace(old, job)
         interval = 0.0 if isinstance(every, Cron) else every.total_seconds()
         return Period(start, next_time(every, start), cron, interval)
 
@@ -302,10 +360,9 @@ class StepTransaction:
         """Begin the attempts of up to `free` due timers, or due jobs of one effect."""
         taken = 0.0
         for job in self._due_jobs(effect, running, claimed):
-            # A due timer that is still RUNNING has lost its attempt, and any timer of that claim
-            # can have stopped the leader. So each one is now claimed without other timers. If it
-            # stops the leader again, the others lose no attempt.
-            is_suspect = not effect and job.state is JobState.RUNNING
+            # Any timer of a lost claim can have stopped the leader. So each one is now claimed
+            # without other timers. If it stops the leader again, the others lose no attempt.
+            is_suspect = not effect and self._unfinished(job) > 0
             if taken >= free or self._claimed_bytes > _CLAIM_BYTES or (is_suspect and taken):
                 claimed.next_time = 0.0
                 return
@@ -313,6 +370,7 @@ class StepTransaction:
             self._claimed_bytes += len(job.call) + len(job.effect_call) + _JOB_BYTES
             if (begun := self._begin_attempt(job)) is not None:
                 claimed.jobs.append(begun)
+                self._running_unfinished = max(self._running_unfinished, self._unfinished(begun))
             else:
                 claimed.next_time = 0.0
 
@@ -327,6 +385,8 @@ class StepTransaction:
                 claimed.next_elapsed = min(claimed.next_elapsed, time)
                 break
             if (job := self._jobs.get(name)) is not None and job.key not in running:
+                if self._must_wait(job):
+                    continue
                 yield job
                 # This queue gets only half of a claim. It also has the jobs without a time, and
                 # timers that schedule each other for now would otherwise block those with a time.
@@ -337,25 +397,45 @@ class StepTransaction:
             if time > self._now:
                 claimed.next_time = min(claimed.next_time, time)
                 break
-            if (job := self._jobs.get(name)) is not None:
+            if (job := self._jobs.get(name)) is not None and not self._must_wait(job):
                 yield job
 
-    def _begin_attempt(self, job: JobRecord) -> JobRecord | None:
-        """Mark a due job as RUNNING, and return it. Return None if it must not run now.
+    def _must_wait(self, job: JobRecord) -> bool:
+        """Return True if `job` and a running job are suspects, and one has its last attempt.
 
-        A job that is RUNNING already has lost its last attempt, which counts as a failure.
+        A crash would not show which of the two has caused it. The end of the running job leads to
+        the next `Claim`.
         """
-        if job.state is JobState.RUNNING:
-            job = self._fail(job, _LOST, is_unfinished=True)
-            if job.state is not JobState.DELAYED:
-                return None
+        if not self._running_unfinished:
+            return False
+        own = self._unfinished(job)
+        return own > 0 and max(own, self._running_unfinished) >= MAX_UNFINISHED - 1
+
+    def _begin_attempt(self, job: JobRecord) -> JobRecord | None:
+        """Mark a due job as RUNNING, and return it. Return None if it must not run now."""
+        lost = self._lost_terms(job)
+        is_lost = job.state is JobState.RUNNING and job.term in lost
+        if is_lost and job.unfinished + len(lost) >= MAX_UNFINISHED:
+            if job.term in job.lost:
+                self._give_up(job, _LOST, is_unfinished=True)
+            else:
+                # The report of the former leader can arrive after the first claim of this one.
+                self._change(job, lost=lost, retry_at=self._elapsed + _REPORT_SECONDS)
+            return None
+        error = _LOST if is_lost else job.error
         # An earlier attempt began on a clock that was ahead. Wait until the time has really come.
         if job.time > self._now:
-            self._change(job, state=JobState.WAITING)
+            self._change(job, state=JobState.WAITING, lost=lost, error=error)
             return None
         attempts = job.attempts + 1
         return self._change(
-            job, state=JobState.RUNNING, attempts=attempts, retry_at=self._retry_at(attempts)
+            job,
+            state=JobState.RUNNING,
+            attempts=attempts,
+            retry_at=self._retry_at(attempts),
+            term=self._term,
+            lost=lost,
+            error=error,
         )
 
     # -- the end of attempts ----------------------------------------------------------------
@@ -381,7 +461,8 @@ class StepTransaction:
         if is_failure(outcome.result):
             self._fail(job, failure_message(outcome.result))
         elif outcome.growth > 0 and outcome.size > self._available_bytes:
-            self._fail(job, f"`{job.command}` would exceed the storage quota")
+            # This is no failure of the timer. It is repeated until there is space.
+            self._delay(job, f"`{job.command}` would exceed the storage quota")
         else:
             # The command's records have priority, because it has computed them after the deletion.
             own = outcome.changes.records if outcome.changes else {}
@@ -399,34 +480,48 @@ class StepTransaction:
         else:
             self._jobs.replace(job, None)
 
-    def _fail(self, job: JobRecord, error: str, *, is_unfinished: bool = False) -> JobRecord:
-        """End a failed attempt, and return the job that is stored then.
-
-        The job is delayed until its next attempt. After the last attempt, it becomes a dead letter.
-        But an effect whose `then` accepts an `EffectFailure` becomes a timer for that command.
-        """
+    def _fail(self, job: JobRecord, error: str, *, is_unfinished: bool = False) -> None:
+        """End an attempt whose code has failed. Delay the job, unless this was its last attempt."""
         error = short_line(error)
-        unfinished = job.unfinished + (is_unfinished and not job.effect)
+        job = self._change(
+            job, failures=job.failures + 1, unfinished=job.unfinished + is_unfinished
+        )
         limit = limits_of(job.effect).attempts if job.effect else TIMER_ATTEMPTS
-        is_last = job.attempts >= limit or unfinished >= MAX_UNFINISHED
+        if job.failures >= limit or (is_unfinished and self._unfinished(job) >= MAX_UNFINISHED):
+            self._give_up(job, error, is_unfinished=is_unfinished)
+        else:
+            self._delay(job, error)
+
+    def _delay(self, job: JobRecord, error: str) -> None:
+        retry_at = self._retry_at(job.attempts)
+        self._change(job, state=JobState.DELAYED, retry_at=retry_at, error=error)
+
+    def _give_up(self, job: JobRecord, error: str, *, is_unfinished: bool) -> None:
+        """Turn a job into a dead letter after its last attempt.
+
+        An effect whose `then` accepts an `EffectFailure` becomes a timer for that command instead.
+        """
         method = self._definition.commands.get(job.command)
         failure = EffectFailure(error, job.key)
-        if is_last and job.effect and method is not None and method.accepts_first(failure):
+        if job.effect and method is not None and method.accepts_first(failure):
             try:
                 call = method.with_first(job.call, failure)
+            except RaftifyError as other:
+                error = short_line(f"{error}; {other}")
+            else:
                 self._outcome.job_failure = self._outcome.job_failure or (
                     f"the job {job.name!r} of `{job.effect}` has failed in its last attempt, so "
                     f"`{job.command}` gets an EffectFailure: {error}"
                 )
-                return self._pass_outcome(job, call)
-            except RaftifyError as other:
-                error = short_line(f"{error}; {other}")
-        state = JobState.DEAD if is_last else JobState.DELAYED
-        retry_at = self._retry_at(job.attempts)
-        return self._change(job, state=state, retry_at=retry_at, unfinished=unfinished, error=error)
+                self._pass_outcome(job, call)
+                return
+        # Only a periodic command uses the pause: its next period replaces the dead letter.
+        doublings = min(self._unfinished(job) - MAX_UNFINISHED, 32)
+        pause = min(_FIRST_PAUSE * 2.0**doublings, _MAX_PAUSE) if is_unfinished else 0.0
+        self._change(job, state=JobState.DEAD, retry_at=self._elapsed + pause, error=error)
 
-    def _pass_outcome(self, job: JobRecord, call: bytes) -> JobRecord:
-        """Replace an effect by a timer for its `then`, which is due at once. Return the timer.
+    def _pass_outcome(self, job: JobRecord, call: bytes) -> None:
+        """Replace an effect by a timer for its `then`, which is due at once.
 
         If that command fails, only the command is repeated, and not the effect.
         """
@@ -435,7 +530,6 @@ class StepTransaction:
             state=JobState.DELAYED, retry_at=self._elapsed,
         )  # fmt: skip
         self._jobs.replace(job, timer)
-        return timer
 
     # -- operators --------------------------------------------------------------------------
 
@@ -453,4 +547,4 @@ class StepTransaction:
             self._jobs.replace(job, None)
         else:
             now = {"state": JobState.DELAYED, "time": 0.0, "retry_at": self._elapsed}
-            self._change(job, **now, attempts=0, unfinished=0)
+            self._change(job, **now, attempts=0, failures=0, unfinished=0, lost=())

@@ -66,6 +66,7 @@ from raftify.objects.jobs.effect_runs import EffectRuns
 from raftify.objects.jobs.idempotency import split_key
 from raftify.objects.jobs.scheduler import Scheduler
 from raftify.objects.jobs.steps import JobStep, RunTimer, decode_step
+from raftify.objects.jobs.survival import SurvivalReports
 from raftify.objects.leader.executor import IDLE, Batch, ExecutorJob, Request
 from raftify.objects.leader.shapes import ShapeSwitch
 from raftify.objects.leader.threads import Runner
@@ -134,13 +135,14 @@ class Pipeline:
         definition: Definition,
         runner: Runner,
         effects: EffectRuns,
+        reports: SurvivalReports,
         clocks: Callable[[], tuple[float, float]],
         logger: logging.Logger,
         *,
         starts_jobs: bool,
     ) -> None:
         self.shapes = ShapeSwitch(raft, definition)
-        self.scheduler = Scheduler(self.submit, self._job_clocks, effects)
+        self.scheduler = Scheduler(self.submit, self._job_clocks, effects, reports)
         self._raft = raft
         self._replica = raft.state_machine()
         self._definition = definition
@@ -261,7 +263,6 @@ class Pipeline:
         """Execute requests until cancelled. All entries of earlier terms must be applied."""
         leadership = self._raft.leadership(term)
         self._is_leading = True
-        scheduling: asyncio.Task[None] | None = None
         try:
             if self._job is not None:
                 await asyncio.wait([self._job])  # an execution of an earlier term may still run
@@ -269,7 +270,8 @@ class Pipeline:
             membership = self._raft.metrics().membership
             self._cluster_uid, self._restore_id = membership.cluster_uid, membership.restore_id
             self._elapsed_offset = self._replica.head.elapsed - self._clocks()[1]
-            scheduling = self.scheduler.start() if self._starts_jobs else None
+            if self._starts_jobs:
+                self.scheduler.start(term)
             while True:
                 if self.shapes.is_done() and self._has_started():
                     await self._execute_until_refused(leadership)
@@ -278,8 +280,7 @@ class Pipeline:
                 await self._reset()
                 self.scheduler.wake()  # its last claim may have read changes that were refused
         finally:
-            if scheduling is not None:
-                scheduling.cancel()
+            self.scheduler.cancel()
             self._is_leading = False
             self._requeue_refused()
             self._appended = []

@@ -171,7 +171,9 @@ def effect(
     because a new client blocks while it loads certificates.
 
     Args:
-        attempts: the maximum number of attempts. The delay between them begins with 1 s, and
+        attempts: the number of attempts that may fail. An attempt that a change of the leader
+            interrupts does not count, so even with 1 the effect can run twice. But after three
+            crashes of its leaders, the effect is not repeated. The delay begins with 1 s, and
             doubles up to 10 min. After the last attempt, the job is a dead letter: it stays stored
             until an operator retries or drops it. But if `schedule(...).then(command)` has named a
             command that accepts an `EffectFailure`, that command gets the failure instead.

@@ -17,8 +17,8 @@ Invariants:
 
 - At most one stored job has a given name, and no two committed jobs have the same key.
 - A dead letter is a job that has failed finally, and waits for an operator. If a new job takes the
-  name of a dead letter, the dead letter stays, and is renamed to its own key. If that name is its
-  key already, it is replaced. `cancel` deletes a dead letter like any other job.
+  name of a dead letter, the dead letter stays, and is renamed to its own key. If a job has that
+  name, a number is added to it. `cancel` deletes a dead letter like any other job.
 - The arguments are encoded when the job is scheduled, so later changes of them have no effect.
 """
 
@@ -27,6 +27,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from hashlib import blake2b
+from itertools import chain, count
 from typing import (
     Any,
     ClassVar,
@@ -128,7 +129,8 @@ class Scheduled:
     def named(self, name: str) -> Self:
         """Give the job a name for `context().cancel`. It replaces an earlier job with this name.
 
-        A dead letter with this name stays for the operator, and gets its key as its name.
+        A dead letter with this name stays for the operator, and gets its key as its name. If
+        that is the given name, it gets the key with a number, such as "-2".
 
         Raises:
             ConfigError: the name is empty or has more than 200 bytes, or the job has one already.
@@ -247,8 +249,10 @@ class JobChanges:
             stored.replace(old, job)
             # Keep a replaced dead letter, under its key. Otherwise a job that is scheduled each
             # night would delete the failure of the night before.
-            if old is not None and old.state is JobState.DEAD and stored.get(old.key) is None:
-                stored.replace(None, structs.replace(old, name=old.key))
+            if old is not None and old.state is JobState.DEAD:
+                names = chain([old.key], (f"{old.key}-{number}" for number in count(2)))
+                free = next(each for each in names if stored.get(each) is None)
+                stored.replace(None, structs.replace(old, name=free))
         return stored
 
     def _time_of(self, when: object) -> float | None:

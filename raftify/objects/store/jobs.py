@@ -21,7 +21,8 @@ becomes RUNNING, and moves to the second queue. If the command succeeds, the tim
 the leader fails, the next leader finds the timer at `retry_at`.
 
 Further records count the jobs, in total and for each command and effect, store the current period
-of each periodic command, and pause all jobs after a restore.
+of each periodic command, pause all jobs after a restore, and list the terms whose leaders have
+survived their jobs (`jobs/survival.py`).
 
 Invariants:
 
@@ -47,6 +48,10 @@ _JOBS: Final = FRAMEWORK + b"j"
 PAUSED: Final = _JOBS + b"p"
 #: The `Membership.restore_id` that has caused the last pause.
 _RESTORE_ID: Final = _JOBS + b"i"
+#: The last terms whose leaders have reported that no job has stopped them.
+_SURVIVED: Final = _JOBS + b"s"
+#: The number of these terms that are kept. A job needs a term only until its next attempt.
+_SURVIVED_TERMS: Final = 64
 #: Followed by the name of a periodic command. The value is a `Period`.
 PERIODS: Final = _JOBS + b"e"
 #: Followed by the name of a job. The value is a `JobRecord`.
@@ -101,10 +106,16 @@ class JobRecord(Struct, array_like=True, frozen=True):
             command of `then`, and both are empty without one.
         effect, effect_call: the same for the effect. They are empty for a timer.
         retry_at: the start of the next attempt, in seconds of elapsed time. On the wall clock, one
-            wrong clock could delay the attempt for years.
+            wrong clock could delay the attempt for years. For the dead letter of a periodic
+            command, it is the time from which the next period can replace it.
         attempts: the number of the attempts that have begun.
+        failures: the number of the attempts whose code has failed.
         unfinished: the number of a timer's attempts that have exceeded the time limit, or have lost
-            their process or their leader.
+            their child process. The job of a periodic command also inherits this number, plus that
+            of `lost`, from the dead letter that it replaces.
+        term: the term of the leader that has begun the last attempt.
+        lost: the earlier terms that have ended during an attempt. Such an attempt counts against
+            the job unless the term is in `Jobs.survived_terms`.
         error: the cause of the last failure.
         failed_at: when the job last became a dead letter, on the leader's wall clock.
     """
@@ -123,6 +134,9 @@ class JobRecord(Struct, array_like=True, frozen=True):
     unfinished: int = 0
     error: str = ""
     failed_at: float = 0.0
+    failures: int = 0
+    term: int = 0
+    lost: tuple[int, ...] = ()
 
 
 class Period(Struct, array_like=True, frozen=True):
@@ -142,6 +156,7 @@ class Period(Struct, array_like=True, frozen=True):
 
 decode_job: Final = msgpack.Decoder(JobRecord).decode
 _decode_period: Final = msgpack.Decoder(Period).decode
+_decode_terms: Final = msgpack.Decoder(list[int]).decode
 
 
 class Jobs:
@@ -218,6 +233,16 @@ class Jobs:
         key, data = PERIODS + command.encode(), msgpack.encode(period)
         if self._read(key) != data:
             self.records[key] = data
+
+    def survived_terms(self) -> list[int]:
+        """Return the last terms whose leaders have reported that no job has stopped them."""
+        data = self._read(_SURVIVED)
+        return [] if data is None else _decode_terms(data)
+
+    def add_survived_term(self, term: int) -> None:
+        terms = self.survived_terms()
+        if term not in terms:
+            self.records[_SURVIVED] = msgpack.encode([*terms, term][-_SURVIVED_TERMS:])
 
     def count_due(self, time: float, elapsed: float, limit: int) -> int:
         """Count the jobs that were due before `time` or `elapsed`, and are not running.

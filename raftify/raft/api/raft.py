@@ -401,7 +401,8 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         A leader first transfers leadership to a voter that has caught up, which takes a few round
         trips and at most two election timeouts, or longer if all disks are slow. Without a suitable
         voter it stops immediately.
-        The node then takes a snapshot for its next start, within `Config.shutdown_timeout`.
+        The node then calls `Service.stop` if it has one, and takes a snapshot for its next start,
+        each within `Config.shutdown_timeout`.
         Returns when the port, the threads and the storage are released. Pending calls fail with
         NodeStopped. Cancelling this call does not prevent the stop.
 

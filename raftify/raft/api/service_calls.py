@@ -64,8 +64,13 @@ class Leadership:
 
     @property
     def is_transferring(self) -> bool:
-        """True while this node transfers its leadership or stops. `append` may be refused then."""
-        return bool(self._node.context.raw.lead_transferee) or self._node.state.is_quitting
+        """True while this node transfers its leadership or stops. `append` may be refused then.
+
+        During `Service.stop`, the stop does not count.
+        """
+        node = self._node
+        is_stopping = node.state.is_quitting and not node.service.is_stopping
+        return bool(node.context.raw.lead_transferee) or is_stopping
 
     async def wait_until_not_transferring(self) -> None:
         """Wait until the transfer has succeeded or failed, which takes an election timeout at most.

@@ -421,6 +421,8 @@ class RaftNode(Generic[Machine_co]):
         try:
             if handover and self.state.running is RunningState.RUNNING:
                 await self.transfer.transfer_before_shutdown()
+            if self.state.running is RunningState.RUNNING:
+                await self.service.stop()
         finally:
             self._stop.set()
         await self._finished.wait()

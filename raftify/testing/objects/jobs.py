@@ -6,6 +6,7 @@ import copy
 import math
 from abc import ABC, abstractmethod
 from contextlib import AbstractContextManager, nullcontext
+from itertools import chain, takewhile
 
 from raftify.errors import CommandFailed
 from raftify.objects.jobs.steps import (
@@ -20,7 +21,7 @@ from raftify.objects.jobs.steps import (
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.memory import DirectAccess
-from raftify.objects.store.jobs import JobRecord, Jobs, JobState
+from raftify.objects.store.jobs import JobRecord, Jobs, JobState, decode_job
 from raftify.objects.store.records import Reader
 
 
@@ -73,9 +74,12 @@ class JobDriver(ABC):
     def stored(self, job: JobRecord) -> JobRecord | None:
         """Return the current record of `job`, or None if it has ended or was replaced."""
         with self.records() as view:
-            # A dead letter gets its key as its name when a new job takes the name.
-            found = [Jobs(view).get(name) for name in (job.name, job.key)]
-        return next((each for each in found if each is not None and each.key == job.key), None)
+            jobs = Jobs(view)
+            # A dead letter gets another name when a new job takes its name.
+            listed = (decode_job(data) for _, data in jobs.listed(b""))
+            dead = takewhile(lambda each: each.state is JobState.DEAD, listed)
+            found = chain(filter(None, map(jobs.get, (job.name, job.key))), dead)
+            return next((each for each in found if each.key == job.key), None)
 
     def due_effects(self, now: float) -> list[JobRecord]:
         """Return the effects whose time has come, in the order of their creation."""

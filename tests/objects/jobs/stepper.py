@@ -48,6 +48,7 @@ class Stepper:
     def __init__(self, kind: type[Notes], now: float = START) -> None:
         self.kind, self.now, self.elapsed = kind, now, 0.0
         self.available_bytes = math.inf
+        self.term = 1
         self.records = MemoryRecords()
         self._revision, self._latest = 0, now
 
@@ -94,7 +95,7 @@ class Stepper:
         return self._store(StepTransaction(*arguments, self.available_bytes).run(step, failure))
 
     def claim(self) -> Claimed:
-        return decode_claimed(self.step(Claim()))
+        return decode_claimed(self.step(Claim(term=self.term)))
 
     def run_timer(self, job: JobRecord, failure: str = "") -> None:
         self.step(RunTimer(job.name, job.key, job.attempts, job.command), failure)

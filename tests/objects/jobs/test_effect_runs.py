@@ -7,7 +7,6 @@ import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -15,7 +14,6 @@ from typing import Any
 import pytest
 
 from raftify import Config, EffectFailure, State, Table, blocking, command, context, effect
-from raftify.objects.store.jobs import Jobs
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.states import Members, replicated, set_wall_clock
@@ -192,7 +190,9 @@ async def test_system_exit_fails_only_the_attempt(members: Members) -> None:
 
 @pytest.mark.long
 @replicated(Agency, size=1, invariants=False)
-async def test_the_ends_of_many_large_lost_attempts_need_several_entries(members: Members) -> None:
+async def test_the_repetitions_of_many_large_lost_attempts_need_several_entries(
+    members: Members,
+) -> None:
     """In one entry they would exceed `max_proposal_bytes`, and no job would run again."""
     leader = await members.cluster.leader()
     for _ in range(17):
@@ -200,11 +200,9 @@ async def test_the_ends_of_many_large_lost_attempts_need_several_entries(members
     await members.cluster.until(lambda: len(begun) == 17)
     await asyncio.sleep(1)
     await members.call(leader, Agency.done, "all are due for the next leader")
+    leader.crash(power_lost=False)
     await members.restart(leader)
-    await members.cluster.leader()
-    await asyncio.sleep(1.5)
-    with closing(leader.machine.reader()) as reader:
-        assert Jobs(reader).counts() == (0, 17)
+    await members.cluster.until(lambda: len(begun) == 2 * 17)
 
 
 @pytest.mark.real

@@ -11,7 +11,6 @@ import pytest
 
 from raftify import Cron, command, context
 from raftify.errors import ConfigError
-from raftify.objects.jobs.steps import Operate
 from raftify.objects.store.jobs import JobState
 from raftify.testing import Clock
 from tests.objects.jobs.stepper import START, Notes, Stepper
@@ -105,15 +104,19 @@ def test_a_failing_period_is_one_job_and_the_next_period_replaces_its_dead_lette
     assert (len(leader.notes), leader.jobs.counts()) == (1, (0, 0))
 
 
-def test_a_period_that_stops_its_leaders_waits_for_an_operator() -> None:
-    leader, attempts = started(MINUTE), 0
-    for _ in range(6):
-        leader.now, leader.elapsed = leader.now + 60, leader.elapsed + 60
-        attempts += len(leader.claim().jobs)
-    assert attempts == 3
-    leader.step(Operate("drop", JOB))
-    leader.wait(60)
-    assert len(leader.notes) == 1
+def test_a_period_that_stops_its_leaders_gets_further_attempts_after_growing_pauses() -> None:
+    leader, minutes = started(MINUTE), []
+    for minute in range(1, 30):
+        leader.now += 60
+        leader.elapsed += 60
+        if leader.claim().jobs:
+            minutes.append(minute)
+            leader.term += 1
+    # Each further attempt follows after the wait for a report, and a pause of 1, 2, 4, 8 minutes.
+    assert minutes == [1, 2, 3, 6, 10, 16, 26]
+    for _ in range(2):
+        leader.wait(3600)
+    assert (len(leader.notes), leader.jobs.counts()) == (2, (0, 0))
 
 
 @pytest.mark.parametrize(

@@ -10,16 +10,26 @@ from typing import Any
 
 import pytest
 
-from raftify import Leadership, State, Table, command, context
+from raftify import Leadership, State, Table, command, context, effect
 from raftify.errors import Overloaded
 from raftify.objects.jobs.steps import MAX_UNFINISHED
 from raftify.objects.leader.executor import Executor
 from raftify.objects.store.jobs import JobState
+from raftify.testing.simulation import SimulatedNode
+from tests.support.simulation import FEW_HEARTBEATS
 from tests.support.states import Members, replicated, set_wall_clock, spend, stored_job
 
 YEAR = 365 * 24 * 3600.0
 #: Each execution of `Tower.ring` calls them with its name, also one without an effect.
 on_ring: list[Callable[[str], None]] = []
+
+
+@effect(attempts=1)
+async def ring_remotely(name: str, duration: float) -> str:
+    for listener in on_ring:
+        listener(name)
+    await asyncio.sleep(duration)
+    return name
 
 
 class Tower(State):
@@ -29,6 +39,19 @@ class Tower(State):
     def plan(self, seconds: float, names: list[str], duration: float = 0.0) -> None:
         for name in names:
             context().schedule(timedelta(seconds=seconds), Tower.ring, name, duration).named(name)
+
+    @command
+    def plan_effect(self, name: str, duration: float) -> None:
+        context().schedule(None, ring_remotely, name, duration).named(name).then(Tower.note)
+
+    @command
+    def plan_both(self, duration: float) -> None:
+        self.plan(0, ["timer"], duration)
+        self.plan_effect("effect", duration)
+
+    @command
+    def note(self, name: str) -> None:
+        self.rings[len(self.rings)] = name
 
     @command
     def ring(self, name: str, duration: float = 0.0) -> int:
@@ -48,6 +71,11 @@ class ClockTower(Tower):
 @pytest.fixture(autouse=True)
 def _forget_listeners() -> None:
     on_ring.clear()
+
+
+def is_dead(node: SimulatedNode[Any], name: str) -> bool:
+    job = stored_job(node.machine, name)
+    return job is not None and job.state is JobState.DEAD
 
 
 async def rings(members: Members) -> list[str]:
@@ -70,14 +98,90 @@ async def test_a_timer_that_stops_each_leader_ends_and_spares_its_batch(
     for _ in range(MAX_UNFINISHED):
         await cluster.until(lambda: len(cluster.running()) < 3)
         await members.restart(leaders[-1])
-
-    def is_dead() -> bool:
-        job = stored_job(leaders[0].machine, "poison")
-        return job is not None and job.state is JobState.DEAD
-
-    await cluster.until(is_dead)
+    await cluster.until(lambda: is_dead(leaders[0], "poison"), 30)
     assert len(leaders) == MAX_UNFINISHED
     assert await rings(members) == ["before", "after"]
+
+
+async def interrupt(members: Members, how: str) -> None:
+    """End the term of the leader without a crash."""
+    cluster = members.cluster
+    leader = await cluster.leader()
+    if how == "transfer":
+        await leader.call(lambda raft: raft.transfer_leader())
+    elif how == "stop":
+        await members.restart(leader)
+    elif how == "election":
+        cluster.network.isolate(leader.name)
+        await cluster.until(lambda: any(n.leads for n in cluster.running() if n is not leader))
+        cluster.heal()
+    else:
+        leader.pause()
+        await cluster.until(lambda: any(n.leads for n in cluster.running() if n is not leader))
+        leader.resume()
+
+
+@pytest.mark.parametrize("how", ["transfer", "stop", "election"])
+@replicated(Tower, raft_config=FEW_HEARTBEATS)
+async def test_the_end_of_a_term_without_a_crash_counts_against_no_job(
+    members: Members, how: str
+) -> None:
+    begun: list[str] = []
+    on_ring.append(begun.append)
+    await members.call(await members.cluster.leader(), Tower.plan_both, 4.0)
+    for number in range(1, MAX_UNFINISHED + 1):
+        await members.cluster.until(lambda: begun.count("timer") == number)  # noqa: B023 - called at once
+        await interrupt(members, how)
+    await members.cluster.until(lambda: len(begun) == 2 * (MAX_UNFINISHED + 1), 20)
+    await asyncio.sleep(8.5)
+    assert sorted(await rings(members)) == ["effect", "timer"]
+
+
+@replicated(Tower, size=1)
+async def test_clean_stops_of_the_only_member_count_against_no_effect(members: Members) -> None:
+    begun: list[str] = []
+    on_ring.append(begun.append)
+    await members.call(await members.cluster.leader(), Tower.plan_effect, "effect", 4.0)
+    for number in range(1, MAX_UNFINISHED + 2):
+        await members.cluster.until(lambda: len(begun) == number, 20)  # noqa: B023 - called at once
+        if number <= MAX_UNFINISHED:
+            await interrupt(members, "stop")
+    await asyncio.sleep(4.5)
+    assert await rings(members) == ["effect"]
+
+
+@replicated(Tower, raft_config=FEW_HEARTBEATS)
+async def test_an_effect_that_blocks_each_leader_ends(members: Members) -> None:
+    begun: list[str] = []
+    on_ring.append(begun.append)
+    leader = await members.cluster.leader()
+    await members.call(leader, Tower.plan_effect, "blocking", 20.0)
+    for number in range(1, MAX_UNFINISHED + 1):
+        await members.cluster.until(lambda: len(begun) == number)  # noqa: B023 - called at once
+        await interrupt(members, "blocked event loop")
+    await members.cluster.until(lambda: is_dead(leader, "blocking"), 30)
+
+
+@replicated(Tower, raft_config=FEW_HEARTBEATS)
+async def test_an_effect_that_stops_each_leader_ends_and_spares_the_others(
+    members: Members,
+) -> None:
+    cluster, leaders = members.cluster, list[Any]()
+
+    def stop_leader(name: str) -> None:
+        if name == "poison":
+            leaders.append(next(node for node in cluster.running() if node.leads))
+            cluster.loop.call_later(0.1, leaders[-1].crash)
+
+    on_ring.append(stop_leader)
+    for name in "before", "poison", "after":
+        await members.call(await cluster.leader(), Tower.plan_effect, name, 3.0)
+    for _ in range(MAX_UNFINISHED):
+        await cluster.until(lambda: len(cluster.running()) < 3, 20)
+        await members.restart(leaders[-1])
+    await cluster.until(lambda: is_dead(leaders[0], "poison"), 30)
+    assert len(leaders) == MAX_UNFINISHED
+    assert sorted(await rings(members)) == ["after", "before"]
 
 
 @replicated(Tower, size=1)

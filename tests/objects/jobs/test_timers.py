@@ -13,7 +13,7 @@ import pytest
 
 from raftify import EffectFailure, StoredAs, command, context, effect, query
 from raftify.errors import CommandFailed, ConfigError
-from raftify.objects.jobs.steps import EndEffect, Operate
+from raftify.objects.jobs.steps import TIMER_ATTEMPTS, EndEffect, Operate, Survived
 from raftify.objects.store.jobs import RECORDS, JobRecord, Jobs, JobState, decode_job
 from raftify.objects.store.memory import MemoryRecords
 from tests.objects.jobs.stepper import START, Notes, Stepper
@@ -31,6 +31,10 @@ class Timers(Notes):
         self.note(number)
         if number:
             later(1, Timers.count_down, number - 1).named("a")
+
+    @command
+    def hoard(self) -> None:
+        self.note("x" * 2000)
 
     @command(raises=(KeyError,))
     def fail(self) -> None:
@@ -159,12 +163,40 @@ def test_only_cancel_deletes_a_dead_letter_with_the_same_name(is_cancelled: bool
         assert [each.key for each in leader.claim().jobs] == [job.key]
 
 
+def test_a_job_that_is_named_like_the_key_of_a_dead_letter_does_not_replace_it() -> None:
+    leader = Stepper(Timers)
+    leader.run(lambda: later(0, ring_bell))
+    (job,) = leader.claim().jobs
+    leader.step(EndEffect(job.name, job.key, job.attempts, error="no bell", is_fatal=True))
+    leader.run(lambda: later(5, ring_bell).named(job.key))
+    assert (leader.jobs.counts(), leader.job(f"{job.key}-2").error) == ((1, 1), "no bell")
+
+
+@pytest.mark.parametrize("target", [Timers.fail, ring_bell])
+def test_an_attempt_whose_end_the_log_has_refused_does_not_count(target: object) -> None:
+    leader = with_timer(0, target)
+    for _ in range(2 * TIMER_ATTEMPTS):
+        leader.elapsed += 600
+        assert len(leader.claim().jobs) == 1
+
+
+def test_a_late_report_of_a_former_leader_saves_a_job() -> None:
+    leader = with_timer(0, Timers.note, "x")
+    for leader.term in range(1, 5):
+        leader.elapsed += 600
+        leader.claim()
+    leader.step(Survived(3))
+    leader.wait(10)
+    assert leader.notes == ["x"]
+
+
 def test_a_timer_that_stops_its_leaders_ends_early_and_spares_the_next_one() -> None:
     leader = with_timer(0, Timers.note, "fatal")
     leader.run(lambda: later(0, Timers.note, "harmless"))
     attempts = 0
     for _ in range(6):
         leader.elapsed += 600
+        leader.term += 1
         for job in leader.claim().jobs:
             if job.name == "a":
                 attempts += 1
@@ -174,15 +206,17 @@ def test_a_timer_that_stops_its_leaders_ends_early_and_spares_the_next_one() -> 
 
 
 def test_a_full_quota_delays_only_the_timers_that_enlarge_the_data() -> None:
-    leader = with_timer(0, Timers.count_down, 1)
+    leader = with_timer(0, Timers.hoard)
     leader.run(lambda: later(0, Timers.invite, "ann"))
     leader.available_bytes = 0
     leader.wait()
+    for _ in range(2 * TIMER_ATTEMPTS):
+        leader.wait(600)
     assert "quota" in leader.job("a").error
     assert (leader.jobs.counts(), leader.notes) == ((1, 0), [])
     leader.available_bytes = math.inf
-    leader.wait(1)
-    assert leader.notes == [1]
+    leader.wait(600)
+    assert len(leader.notes) == 1
 
 
 def test_a_claim_takes_few_large_jobs() -> None:
@@ -349,6 +383,7 @@ def test_queues_and_counts_match_the_jobs_after_any_steps(seed: int) -> None:
         elif choice < 0.5:
             leader.now += random.choice([-3, 0, 6])
             leader.elapsed += random.choice([0, 600])
+            leader.term += random.choice([0, 1])
             claimed += leader.claim().jobs
         elif choice < 0.55:
             leader.step(Operate("retry", random.choice("abcd")))

@@ -43,7 +43,8 @@ from __future__ import annotations
 import asyncio
 import secrets
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -113,6 +114,8 @@ class ServiceHost:
         #: True until `serve` is called, or until `_START_SECONDS` after the first tick.
         self._is_starting = True
         self._first_tick: float | None = None
+        #: The call of `Service.stop`.
+        self._stopping: asyncio.Task[None] | None = None
         #: The future, the deadline and the size in bytes of each request, the oldest first. A
         #: finished request is removed by a later request or tick, which saves a callback. Until
         #: then, it counts for the limits.
@@ -151,6 +154,31 @@ class ServiceHost:
         self._request_bytes = sum(size for _, _, size in self._requests)
         for name in [n for n, s in self._idle.items() if now - s.last_read > _IDLE_SECONDS]:
             _close(self._idle.pop(name))
+
+    @property
+    def is_stopping(self) -> bool:
+        """True while `Service.stop` runs."""
+        return self._stopping is not None and not self._stopping.done()
+
+    async def stop(self) -> None:
+        """Run `Service.stop` for a limited time. A second call waits for the first one."""
+        state = self._state
+        if self._service is None or self._service.stop is None:
+            return
+        if self._stopping is None:
+            self._stopping = asyncio.create_task(_await(self._service.stop))
+            self._stopping.add_done_callback(lambda _: state.notify())
+            self._context.background.add(self._stopping, "stop the service")
+            state.notify()
+        try:
+            with suppress(RaftifyError):
+                await state.wait_until(
+                    lambda: not self.is_stopping or not state.leader_id,
+                    timeout=self._context.config.shutdown_timeout,
+                    what="the stop of the service",
+                )
+        finally:
+            self._stopping.cancel()
 
     def close(self) -> None:
         """Fail the pending requests, and close the streams: the node stops."""
@@ -377,3 +405,7 @@ def _close(stream: _Stream) -> None:
     """Cancel the step of `stream`. Python ends the iterator when its last reference is gone."""
     if stream.step is not None:
         stream.step.cancel()
+
+
+async def _await(function: Callable[[], Awaitable[object]]) -> None:
+    await function()

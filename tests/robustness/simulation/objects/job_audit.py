@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from msgspec import msgpack
 
 from raftify import EffectFailure
-from raftify.objects.jobs.steps import MAX_UNFINISHED
 from raftify.objects.store.jobs import (
     PERIODIC_PREFIX,
     RECORDS,
@@ -168,9 +167,9 @@ class JobAudit:
         return all(job.state is JobState.DEAD for job in _stored_jobs(records))
 
     def has_ticked(self, records: Reader) -> bool:
-        """Return True if the periodic command continues, or waits for an operator."""
+        """Return True if the periodic command continues, or pauses after crashes of leaders."""
         job = Jobs(records).get(_TICK)
-        return self.ticks >= 2 or (job is not None and job.unfinished >= MAX_UNFINISHED)
+        return self.ticks >= 2 or (job is not None and job.state is JobState.DEAD)
 
     def finish(self, records: Reader) -> None:
         """Check that exactly the jobs without an end are stored."""

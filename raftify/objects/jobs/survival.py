@@ -1,0 +1,127 @@
+"""SurvivalReports: tells the next leader that the jobs of a term have not stopped this member.
+
+A new leader finds attempts that an earlier leader has begun and not ended. The records do not show
+why. The job can have crashed that leader, and must then not be repeated forever. But usually the
+leader has transferred its role, was stopped, or has lost an election, and the job is correct. Only
+the former leader knows the cause. So a member whose term ends with open attempts sends the step
+`Survived` to the current leader, and `steps.py` does not count these attempts. A member that has
+crashed sends nothing.
+
+For example, node 1 runs a timer in term 4, and transfers its role to node 2. Node 1 sends
+`Survived(4)`, and node 2 repeats the timer without counting the first attempt. If node 1 stops
+cleanly, it sends the report before the stop: to node 2, or to itself if it still leads.
+
+A job can also cost its leader the role without a crash, by blocking the event loop or by holding
+the GIL. So the member watches its event loop while attempts are open. It sends no report if the
+loop was blocked shortly before the end of the term. A pause of the whole process looks the same.
+
+Invariants:
+
+- A member sends no report for a term whose attempts have all ended.
+- A report is repeated until it is stored or the member stops. A repetition has no effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from raftify.concurrency.tasks import BackgroundTasks
+from raftify.errors import NodeStopped, RaftifyError
+from raftify.objects.jobs.operation import operate_request
+from raftify.objects.jobs.steps import Survived
+
+#: Election timeouts between two checks of the event loop.
+_CHECK_INTERVAL: Final = 0.1
+#: The event loop counts as blocked after this many election timeouts without a check.
+_BLOCKED: Final = 0.5
+#: A blocked event loop can be the cause if the term ends within this many election timeouts.
+_BLOCKED_MEMORY: Final = 5
+#: Seconds until a failed report is sent again.
+_RETRY_DELAY: Final = 0.5
+
+
+class SurvivalReports:
+    """Records the open attempts of the current term, and sends `Survived` at its end.
+
+    Args:
+        request: sends a request to the current leader.
+        election_timeout: in seconds.
+    """
+
+    def __init__(
+        self,
+        request: Callable[[bytes], Awaitable[bytes]],
+        background: BackgroundTasks,
+        election_timeout: float,
+    ) -> None:
+        self._request = request
+        self._background = background
+        self._unit = election_timeout
+        self._loop = asyncio.get_running_loop()
+        #: The keys of the jobs that the records can show as running in this term.
+        self._open: set[str] = set()
+        #: The next check of the event loop. It is set while attempts are open.
+        self._timer: asyncio.TimerHandle | None = None
+        self._checked_at = 0.0
+        self._blocked_at = -math.inf
+        self._sending: set[asyncio.Task[None]] = set()
+        self._is_stopping = False
+
+    def begin(self, key: str) -> None:
+        """Record that an attempt of the job with this key begins."""
+        self._open.add(key)
+        if self._timer is None:
+            self._start_timer()
+
+    def end(self, key: str) -> None:
+        """Record that the end of the attempt is stored."""
+        self._open.discard(key)
+
+    def end_term(self, term: int) -> None:
+        """Start the report for `term` if it needs one. Call it after the last job has started."""
+        if self._timer is None:
+            return
+        self._timer.cancel()
+        self._timer = None
+        self._note_blocking()
+        if self._open and self._loop.time() > self._blocked_at + _BLOCKED_MEMORY * self._unit:
+            task = asyncio.create_task(self._send(term), name="raftify-survived")
+            self._sending.add(task)
+            task.add_done_callback(self._sending.discard)
+            self._background.add(task, "report the attempts of jobs")
+        self._open.clear()
+
+    async def finish(self) -> None:
+        """Wait until each report is stored or has failed once more. The member stops."""
+        self._is_stopping = True
+        if self._sending:
+            await asyncio.wait(self._sending)
+
+    def _start_timer(self) -> None:
+        self._checked_at = self._loop.time()
+        self._timer = self._loop.call_later(_CHECK_INTERVAL * self._unit, self._check)
+
+    def _check(self) -> None:
+        self._timer = None
+        self._note_blocking()
+        if self._open:
+            self._start_timer()
+
+    def _note_blocking(self) -> None:
+        now = self._loop.time()
+        if now - self._checked_at > _BLOCKED * self._unit:
+            self._blocked_at = now
+
+    async def _send(self, term: int) -> None:
+        while True:
+            try:
+                await self._request(operate_request(Survived(term)))
+            except RaftifyError as error:
+                if self._is_stopping or isinstance(error, NodeStopped):
+                    return
+                await asyncio.sleep(_RETRY_DELAY)
+            else:
+                return
