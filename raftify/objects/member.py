@@ -4,7 +4,8 @@
 
 - A request goes to the leader's `Pipeline`. It is a command, or an operator's request to retry,
   drop or resume jobs (timers and effects). An operator's request to accept the loss of data in a
-  new release goes to `ShapeSwitch` (`leader/shapes.py`).
+  new release goes to `ShapeSwitch` (`leader/shapes.py`), and one for a page of records, which can
+  show the arguments of jobs, to `Reads`.
 - A query goes to `Reads`, on any member. It is a method with @query, or a page of records for a
   tool. The query for the current revision, at which a watch starts, goes to `ChangeHistory`
   instead.
@@ -29,7 +30,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -38,7 +39,14 @@ from typing import Final, cast
 from raftify.concurrency.event_loop import monotonic
 from raftify.concurrency.tasks import Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
-from raftify.errors import ConfigError, NodeStopped, QueryFailed, RaftifyError, StorageError
+from raftify.errors import (
+    ConfigError,
+    NodeStopped,
+    PermissionDenied,
+    QueryFailed,
+    RaftifyError,
+    StorageError,
+)
 from raftify.errors.timeouts import timed_out
 from raftify.objects.caller import R, S, StateCaller
 from raftify.objects.jobs.effect_runs import EffectRuns
@@ -154,13 +162,24 @@ class MemberService:
             await self._runner.close()
             await self._threads.background.end(timeout=_STOP_TIMEOUT)
 
-    def request(self, data: bytes, caller: Caller, deadline: float) -> asyncio.Future[bytes]:
+    def request(self, data: bytes, caller: Caller, deadline: float) -> Awaitable[bytes]:
         """See `Service.request`."""
         if data.startswith(ACCEPT_PREFIX):
             return self._shapes.accept(data, caller)
         if data.startswith(OPERATE_PREFIX):
             return self._pipeline.submit(checked_step(data, caller))
+        if data.startswith(PAGE_PREFIX):
+            if not caller.is_administrator:
+                raise PermissionDenied("only an administrator can see the arguments of jobs")
+            return self._answer_administrator(data)
         return self._pipeline.request(data, caller.owner)
+
+    async def _answer_administrator(self, data: bytes) -> bytes:
+        """Answer a `PageRequest` linearizably, and with the arguments of the jobs."""
+        await self._raft.read_index()
+        return await self._read_records(
+            lambda reader: answer_page_query(reader, data, is_administrator=True)
+        )
 
     def _start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
         """See `Service.start_query`."""

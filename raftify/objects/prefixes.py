@@ -23,8 +23,8 @@ KEY_PREFIX: Final = b"\xc1k"
 OPERATE_PREFIX: Final = b"\xc1jobs"
 #: Begins an operator's request to accept a shape. "?" or "!" and the name of the shape follow.
 ACCEPT_PREFIX: Final = b"\xc1accept"
-#: Begins the query for a page of records, and its response. A `PageRequest` or a `RecordPage`
-#: follows.
+#: Begins the query or an administrator's request for a page of records, and its response. A
+#: `PageRequest` or a `RecordPage` follows.
 PAGE_PREFIX: Final = b"\xc1records"
 #: The complete query for `ChangeHistory.position`.
 POSITION_QUERY: Final = b"\xc1position"

@@ -75,6 +75,8 @@ async def _pages(read: ReadPage) -> AsyncIterator[list[JobRecord]]:
     shape_of(page)  # raises if the data is not that of a `State` class
     if page.are_jobs_paused:
         print_warning("jobs are paused after a restore: `raftify-cli jobs resume` lets them run")
+    if page.hides_arguments and page.records:
+        print_warning("only an administrator sees arguments and errors, and not with --stale")
     while True:
         try:
             jobs = [decode_job(data) for _, data in page.records]

@@ -18,7 +18,7 @@ import argparse
 import asyncio
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import TypeAlias
 
@@ -30,6 +30,7 @@ from raftify.cli.output import make_console, print_json, print_warning, rows_tab
 from raftify.errors import (
     ConfigError,
     MalformedMessage,
+    PermissionDenied,
     QueryFailed,
     RejectEntry,
     UnsupportedCommand,
@@ -74,7 +75,8 @@ async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
         ) as reader:
 
             async def read_stored(request: PageRequest) -> RecordPage:
-                return RecordPage.decode(answer_page_query(reader, request.encode()))
+                data = answer_page_query(reader, request.encode(), is_administrator=True)
+                return RecordPage.decode(data)
 
             yield read_stored
         return
@@ -89,6 +91,10 @@ def query_pages(client: RaftServiceClient, *, stale: bool) -> ReadPage:
 
     async def read(request: PageRequest) -> RecordPage:
         with needs_state_class():
+            if request.has_jobs and not stale:
+                # Only an administrator's request returns the arguments of the jobs.
+                with suppress(PermissionDenied):
+                    return RecordPage.decode(await client.request(request.encode()))
             return RecordPage.decode(await client.query(request.encode(), stale=stale))
 
     return read

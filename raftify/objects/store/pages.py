@@ -18,18 +18,20 @@ an ordinary query, so by default the leader answers it (`member.py`). For a data
 backup, the tool calls the function itself. An invalid request or response raises QueryFailed.
 
 A request cannot select the other records of the framework, because the sessions and the idempotency
-keys contain the results of other callers.
+keys contain the results of other callers. For the same reason, only an administrator gets the
+arguments of jobs, and their errors, which can quote the arguments. A query does not name its
+caller, so an administrator's tool sends the `PageRequest` as a request to the leader instead.
 """
 
 from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, MsgspecError, Struct, msgpack
+from msgspec import Meta, MsgspecError, Struct, msgpack, structs
 
 from raftify.errors import QueryFailed
 from raftify.objects.prefixes import PAGE_PREFIX
-from raftify.objects.store.jobs import Jobs, Period
+from raftify.objects.store.jobs import Jobs, Period, decode_job
 from raftify.objects.store.records import COUNT, SHAPE, Reader, after_prefix, field_prefix
 
 MAX_PAGE_RECORDS: Final = 1000
@@ -64,6 +66,7 @@ class RecordPage(Struct):
     Attributes:
         has_more: the range has further records.
         are_jobs_paused, periods: are set only for a request with `has_jobs`.
+        hides_arguments: the jobs lack their arguments and errors.
     """
 
     shape: bytes | None
@@ -71,6 +74,7 @@ class RecordPage(Struct):
     has_more: bool = False
     are_jobs_paused: bool = False
     periods: dict[str, Period] = {}
+    hides_arguments: bool = False
 
     @classmethod
     def decode(cls, data: bytes) -> RecordPage:
@@ -81,7 +85,7 @@ class RecordPage(Struct):
             raise QueryFailed("the response is not a page of records") from None
 
 
-def answer_page_query(reader: Reader, data: bytes) -> bytes:
+def answer_page_query(reader: Reader, data: bytes, *, is_administrator: bool = False) -> bytes:
     """Return the response to `PageRequest.encode`, or raise QueryFailed."""
     try:
         request = msgpack.decode(data.removeprefix(PAGE_PREFIX), type=PageRequest)
@@ -95,6 +99,9 @@ def answer_page_query(reader: Reader, data: bytes) -> bytes:
         jobs = Jobs(reader)
         prefix = b""
         records = jobs.listed(request.low)
+        if not is_administrator:
+            page.hides_arguments = True
+            records = ((place, _without_arguments(job)) for place, job in records)
         page.are_jobs_paused = jobs.is_paused()
         page.periods = {name: period for name, period in jobs.periods().items() if period.end}
     else:
@@ -106,3 +113,8 @@ def answer_page_query(reader: Reader, data: bytes) -> bytes:
         page.records.append((key[len(prefix) :], value))
         size += len(key) + len(value)
     return PAGE_PREFIX + msgpack.encode(page)
+
+
+def _without_arguments(data: bytes) -> bytes:
+    """Return an encoded `JobRecord` without its calls and its error."""
+    return msgpack.encode(structs.replace(decode_job(data), call=b"", effect_call=b"", error=""))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -20,18 +21,22 @@ from raftify import (
     TlsConfig,
     command,
     context,
+    create_client,
     effect,
     export_metrics,
     serve,
 )
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.cli.objects.jobs import _described, _print_job
+from raftify.errors import PermissionDenied
 from raftify.objects.store.jobs import JobRecord, Jobs
+from raftify.objects.store.pages import PageRequest
 from raftify.raft.transport.connection.authority import Authority
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
+from tests.support.states import stored_job
 
 pytestmark = pytest.mark.real
 
@@ -164,6 +169,33 @@ async def test_each_client_can_list_jobs_and_only_an_administrator_can_change_th
         await cli.run_rejected("jobs", "drop", address, "mail-0", reader)
         assert "only an administrator" in await cli.run_rejected("jobs", "resume", address, client)
         assert (await cli.run_json("jobs", "drop", address, "mail-0", admin))["name"] == "mail-0"
+
+
+async def test_only_an_administrator_sees_the_arguments_and_errors_of_jobs(
+    tmp_path: Path, cli: CliProcess
+) -> None:
+    address, authority = free_address(), Authority.create(tmp_path / "certs")
+    tls = TlsConfig(directory=authority.issue("node", "member", hosts=["127.0.0.1"]))
+    async with mailer(address, tmp_path / "data", tls) as node:
+        await post(node, 1)
+        admin = f"--certs={authority.issue('admin', 'admin')}"
+        output = (await cli.run("jobs", "list", address, admin, "--json"))[1]
+        job = json.loads(output.splitlines()[0])
+        assert job["effect_arguments"]
+        assert job["error"]
+        stored = stored_job(node.raft.state_machine(), "mail-0")
+        assert stored is not None
+        request = PageRequest(has_jobs=True).encode()
+        for role in "read-only", "client":
+            config = Config(tls=TlsConfig(directory=authority.issue(role, role)))
+            async with create_client(address, config=config) as client:
+                with pytest.raises(PermissionDenied):
+                    await client.request(request)
+                page = await client.query(request)
+                status = repr((await client.inspect(), await client.get_cluster_view()))
+            assert b"mail-0" in page
+            assert stored.effect_call not in page
+            assert b"ConnectionError" not in page + status.encode()
 
 
 async def test_a_command_names_the_kind_of_cluster_that_it_needs(
