@@ -52,6 +52,7 @@ from raftify.errors import StorageError
 
 if sys.platform != "win32":
     import fcntl
+    import resource
 
 #: Only the owner may read and write the files.
 FILE_MODE: Final = 0o600
@@ -90,6 +91,25 @@ def sync_file(descriptor: int, *, data_only: bool = False) -> None:
         os.fdatasync(descriptor)
     else:
         os.fsync(descriptor)
+
+
+def limit_advice(error: Exception) -> str:
+    """Return a sentence to append to a message if a limit of the process may have caused `error`.
+
+    Args:
+        error: an OSError, or an error of LMDB.
+    """
+    code = getattr(error, "errno", None) or getattr(error, "code", None)
+    if code in (errno.EMFILE, errno.ENFILE):
+        return ". Increase the limit `ulimit -n`, or let the program close files and connections"
+    if code == errno.ENOMEM:
+        return ". Increase the limit `ulimit -v` if there is one, or add memory"
+    # LMDB reports EIO if only a part of a write fits below the limit.
+    if code in (errno.EFBIG, errno.EIO) and sys.platform != "win32":
+        limit = resource.getrlimit(resource.RLIMIT_FSIZE)[0]
+        if limit != resource.RLIM_INFINITY:
+            return f". The limit `ulimit -f` allows only {limit:,} bytes in a file: increase it"
+    return ""
 
 
 def reject_links(directory: Path, names: re.Pattern[str]) -> None:

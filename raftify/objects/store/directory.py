@@ -51,6 +51,7 @@ from zlib import crc32
 
 from raftify.concurrency.files import (
     LOCK_SUFFIX,
+    limit_advice,
     private_opener,
     reject_links,
     remove_file,
@@ -67,7 +68,16 @@ _CLEAN: Final = "CLEAN"
 #: The names of the files that this module creates, except CLEAN. `_remove_files` deletes no other
 #: files, because the user's program may already keep its own files in a directory with this path.
 _OWN_NAME: Final = re.compile(rf"{_CURRENT}(\.new)?|[0-9a-f]{{8}}\.mdb({LOCK_SUFFIX})?")
-_FULL_ERRORS: Final = (errno.ENOSPC, errno.EFBIG, errno.EDQUOT)
+#: The errors for a lack of disk space, descriptors or memory. They become StorageFull, so the node
+#: repeats the call until the shortage ends.
+_SHORTAGES: Final = (
+    errno.ENOSPC,
+    errno.EFBIG,
+    errno.EDQUOT,
+    errno.EMFILE,
+    errno.ENFILE,
+    errno.ENOMEM,
+)
 #: A new file is synced each time after this number of bytes. Otherwise the next sync of the log can
 #: wait until the kernel has written the whole file.
 _SYNC_BYTES: Final = 8 << 20
@@ -90,7 +100,8 @@ class _Marker(NamedTuple):
 class RecordDirectory:
     """The directory of one member's records.
 
-    Its methods raise StorageFull if the disk is full, and StorageError after other failures.
+    Its methods raise StorageFull if disk space, descriptors or memory are lacking, and
+    StorageError after other failures.
     """
 
     def __init__(self, path: Path) -> None:
@@ -183,7 +194,8 @@ class RecordDirectory:
                 records.close()
             _remove(path, lock_file)
             raise
-        self._remove_files(except_for=(_CURRENT, path.name, lock_file.name))
+        with suppress(StorageError):  # the new file is in use now; the next call tries again
+            self._remove_files(except_for=(_CURRENT, path.name, lock_file.name))
         return records
 
     def close(self, records: LmdbRecords, checkpoint: bytes) -> None:
@@ -226,8 +238,8 @@ class RecordDirectory:
         try:
             yield
         except OSError as error:
-            kind = StorageFull if error.errno in _FULL_ERRORS else StorageError
-            raise kind(f"cannot write to {self.path}: {error}") from error
+            kind = StorageFull if error.errno in _SHORTAGES else StorageError
+            raise kind(f"cannot write to {self.path}: {error}{limit_advice(error)}") from error
 
 
 def open_readers(path: Path) -> Callable[[FileId], StoreReader]:

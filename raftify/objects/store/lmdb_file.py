@@ -31,38 +31,34 @@ Invariants:
 - Damage is reported to `on_damage`, and raises StorageCorrupted. A failed background sync is also
   reported as damage. This module repairs nothing: the node builds the records again.
 - Each other failed write raises StorageFull and changes nothing, so it can be repeated.
+- A full memory map grows (`lmdb_map.py`). If readers are open, the write fails until they have
+  ended, and no new reader can begin meanwhile.
 - Any thread can close a reader, also while another thread uses it. Later reads raise StorageError.
 """
 
 from __future__ import annotations
 
-import shutil
-import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from struct import Struct, unpack_from
 from threading import Lock, Thread
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from weakref import WeakSet
 from zlib import crc32
 
 import lmdb
 
-from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, LmdbLocks, OpenFiles, private_opener
+from raftify.concurrency.files import LOCK_SUFFIX, LmdbLocks, OpenFiles, limit_advice
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
+from raftify.objects.store.lmdb_map import open_environment, possible_growth
 from raftify.objects.store.records import CLOSED, END, FRAMEWORK, Changes, FileId, StoreReader
 
 if TYPE_CHECKING:
     from lmdb import _StatDict
 
-#: The maximum number of open readers in all processes.
-_MAX_READERS: Final = 4096
-#: An upper bound for the size of LMDB's lock file, which has the table of these readers.
-_LOCK_FILE_BYTES: Final = (_MAX_READERS + 64) * 64
-_MIN_MAP_BYTES: Final = 64 << 20
-#: On Windows, the sparse file has the length of its map, and copy programs write all of it.
-_MAX_MAP_BYTES: Final = min(64 << 30 if sys.platform == "win32" else 8 << 40, sys.maxsize // 2)
+T = TypeVar("T")
+
 #: A stored value ends with the CRC-32 of its key and its data. The CRC-32 of key, data and this
 #: checksum is always the same number. So a check needs no copy of the data without its checksum.
 _RESIDUE: Final = 0x2144DF1C
@@ -123,6 +119,8 @@ class LmdbRecords:
         self.on_damage: Callable[[str], None] | None = None
         self.is_damaged = False
         self._is_readonly = readonly
+        #: A write waits for the end of the open readers, because the memory map must grow.
+        self._refuses_readers = False
         self._readers: WeakSet[_LmdbReader] = WeakSet()
         self._lock = Lock()
         self._syncing: Thread | None = None
@@ -130,11 +128,9 @@ class LmdbRecords:
         self._unsynced_bytes = 0
         kind = StorageError if readonly else StorageFull
         with self._errors("open", kind), ExitStack() as on_error:
-            if not readonly:
-                _allocate_lock_file(Path(f"{path}{LOCK_SUFFIX}"))
-            self._environment = _open_environment(path, readonly=readonly)
+            self._environment = open_environment(path, readonly=readonly)
             on_error.callback(self._environment.close)
-            with self._environment.begin():
+            with self._begin_read():
                 self._locks = LmdbLocks(path)
             self._files = OpenFiles(path, Path(f"{path}{LOCK_SUFFIX}"))
             on_error.pop_all()
@@ -155,10 +151,12 @@ class LmdbRecords:
 
     def reader(self) -> StoreReader:
         with self._lock:
+            if self._refuses_readers:
+                raise StorageError(f"the memory map of {self.path} is being enlarged")
             written = self.summary  # before the reader begins, because a write can end meanwhile
             try:
                 with ExitStack() as on_error:
-                    transaction = on_error.enter_context(self._environment.begin())
+                    transaction = on_error.enter_context(self._begin_read())
                     summary = _read_summary(self, transaction, transaction.id())
                     if summary.transaction < written.transaction:
                         raise self._other_state(summary, written)
@@ -169,32 +167,69 @@ class LmdbRecords:
             self._readers.add(reader)
         return reader
 
+    def _begin_read(self) -> lmdb.Transaction[bytes]:
+        while True:
+            try:
+                return self._environment.begin()
+            except lmdb.MapResizedError:  # the writer has enlarged the file beyond this map
+                if not self._is_readonly:
+                    raise
+                self._enlarge_map(StorageError)
+
+    def _enlarge_map(self, kind: type[StorageError]) -> None:
+        """Enlarge the memory map, or raise `kind`. The caller holds the lock."""
+        self._refuses_readers = False
+        size = self._environment.info()["map_size"]
+        with self._errors("enlarge the memory map of", kind):
+            growth = possible_growth(size)
+        if not growth:
+            raise kind(f"{self.path} needs more address space: increase the limit `ulimit -v`")
+        if any(reader.is_open for reader in self._readers):
+            # Reads that overlap would otherwise delay the write forever.
+            self._refuses_readers = not self._is_readonly
+            raise kind(f"the memory map of {self.path} grows when the running reads have ended")
+        try:
+            self._environment.set_mapsize(size + growth)
+        except lmdb.Error as error:  # LMDB has already removed the old map
+            raise self.damaged(f"its memory map is lost: {error}") from error
+
+    def _with_room(self, write: Callable[[T], None], data: T) -> None:
+        """Call `write`. Repeat it with a larger memory map while the map is full."""
+        while True:
+            try:
+                return write(data)
+            except lmdb.MapFullError:
+                with self._lock:
+                    self._enlarge_map(StorageFull)
+            except lmdb.Error as error:
+                raise self.translate(error, "write to", StorageFull) from error
+
     def write(self, *changes: Changes) -> None:
         """Apply `changes` in their order, in one transaction.
 
         Raises:
-            StorageFull: the disk refused the write. Nothing has changed.
+            StorageFull: the disk refused the write, or the map cannot grow. Nothing has changed.
             StorageCorrupted: the file is damaged.
         """
-        try:
-            with self._environment.begin(write=True) as transaction:
-                self._check_last_write(transaction, transaction.id() - 1)
-                cursor = transaction.cursor()
-                checksums = self.summary.checksums
-                # Merge the changes, so that each key is written once. Before a range is deleted,
-                # the earlier changes must be in the file.
-                merged: dict[bytes, bytes | None] = {}
-                for change in changes:
-                    for low, high in change.ranges:
-                        checksums += _update(cursor, merged)
-                        merged = {}
-                        checksums -= _delete_range(self, cursor, low, high)
-                    merged |= change.records
-                checksums += _update(cursor, merged)
-                summary = _write_summary(transaction, checksums)
-                stat = transaction.stat()
-        except lmdb.Error as error:
-            raise self.translate(error, "write to", StorageFull) from error
+        self._with_room(self._write, changes)
+
+    def _write(self, changes: Iterable[Changes]) -> None:
+        with self._environment.begin(write=True) as transaction:
+            self._check_last_write(transaction, transaction.id() - 1)
+            cursor = transaction.cursor()
+            checksums = self.summary.checksums
+            # Merge the changes, so that each key is written once. Before a range is deleted,
+            # the earlier changes must be in the file.
+            merged: dict[bytes, bytes | None] = {}
+            for change in changes:
+                for low, high in change.ranges:
+                    checksums += _update(cursor, merged)
+                    merged = {}
+                    checksums -= _delete_range(self, cursor, low, high)
+                merged |= change.records
+            checksums += _update(cursor, merged)
+            summary = _write_summary(transaction, checksums)
+            stat = transaction.stat()
         self._remember_write(summary, stat)
         if self.size_bytes > 2 * _UNSYNCED_BYTES:
             # Estimate the changed pages: one for each record, and the pages above them, which LMDB
@@ -230,6 +265,7 @@ class LmdbRecords:
     def _remember_write(self, summary: Summary, stat: _StatDict) -> None:
         """Keep the values of a committed write, which `_check_last_write` expects in the file."""
         self.summary = summary
+        self._refuses_readers = False
         self._stat = stat
         self.length_bytes = self._read_length()
 
@@ -259,7 +295,10 @@ class LmdbRecords:
     def append(self, items: list[tuple[bytes, bytes]]) -> None:
         """Add sorted records after all others. This is faster than `write`, and fills the pages."""
         sealed = [(k, v + crc32(v, crc32(k)).to_bytes(4, "little")) for k, v in items]
-        with self._errors("write to"), self._environment.begin(write=True) as transaction:
+        self._with_room(self._append, sealed)
+
+    def _append(self, sealed: list[tuple[bytes, bytes]]) -> None:
+        with self._environment.begin(write=True) as transaction:
             self._check_last_write(transaction, transaction.id() - 1)
             checksums = self.summary.checksums + _sum_of_checksums(sealed)
             summary = _write_summary(transaction, checksums)
@@ -306,12 +345,7 @@ class LmdbRecords:
         is_too_large = isinstance(error, lmdb.MapResizedError) and not self._is_readonly
         if is_too_large or isinstance(error, _DAMAGE):
             return self.damaged(str(error))
-        if isinstance(error, lmdb.MapFullError):
-            return kind(
-                f"{self.path} has outgrown its memory map: increase the limit `ulimit -v` if there "
-                "is one, and restart the node"
-            )
-        return kind(f"cannot {action} {self.path}: {error}")
+        return kind(f"cannot {action} {self.path}: {error}{limit_advice(error)}")
 
     @contextmanager
     def _errors(self, action: str, kind: type[StorageError] = StorageFull) -> Iterator[None]:
@@ -319,39 +353,6 @@ class LmdbRecords:
             yield
         except (lmdb.Error, OSError) as error:
             raise self.translate(error, action, kind) from error
-
-
-def _allocate_lock_file(path: Path) -> None:
-    """Give the lock file its disk space now.
-
-    LMDB writes to this file through a memory map. On a full disk, such a write ends the process
-    with SIGBUS.
-    """
-    with open(path, "ab", opener=private_opener) as file:
-        file.write(bytes(max(_LOCK_FILE_BYTES - file.tell(), 0)))
-
-
-def _open_environment(path: Path, *, readonly: bool) -> lmdb.Environment:
-    """Open the file with a map that is larger than its disk, because a map in use cannot grow."""
-    size = min(max(4 * shutil.disk_usage(path.parent).total, _MIN_MAP_BYTES), _MAX_MAP_BYTES)
-    while True:
-        try:
-            return lmdb.Environment(
-                str(path),
-                map_size=size,
-                subdir=False,
-                readonly=readonly,
-                create=False,
-                sync=False,
-                metasync=False,
-                mode=FILE_MODE,
-                max_readers=_MAX_READERS,
-            )
-        # The address space of the process is limited.
-        except lmdb.MemoryError:
-            if size <= _MIN_MAP_BYTES:
-                raise
-            size //= 4
 
 
 def _read_summary(
@@ -430,6 +431,11 @@ class _LmdbReader:
         self._summary = summary
         self._open: tuple[LmdbRecords, lmdb.Transaction[bytes]] | None = records, transaction
         self._lock = Lock()
+
+    @property
+    def is_open(self) -> bool:
+        with self._lock:
+            return self._open is not None
 
     def get(self, key: bytes, /) -> bytes | None:
         with self._lock:

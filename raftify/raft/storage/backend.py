@@ -29,7 +29,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, runtime_checkable
 
-from raftify.concurrency.files import private_opener, remove_file, sync_file
+from raftify.concurrency.files import limit_advice, private_opener, remove_file, sync_file
 from raftify.errors import StorageError, StorageFull
 
 if TYPE_CHECKING:
@@ -372,11 +372,11 @@ def sync_directory(path: Path) -> None:
 
 def from_os_error(error: OSError, path: Path, action: str) -> StorageError:
     """Convert `error` to a StorageError with the message "cannot ACTION PATH: ..."."""
+    text = f"cannot {action} {path}: {error.strerror or error}"
+    advice = limit_advice(error)
     if error.errno in FULL_ERRORS:
-        return StorageFull(
-            f"cannot {action} {path}: {error.strerror}. Free some disk space. No data was lost"
-        )
-    return StorageError(f"cannot {action} {path}: {error.strerror or error}")
+        return StorageFull(f"{text}{advice or '. Free some disk space'}. No data was lost")
+    return StorageError(text + advice)
 
 
 @contextlib.contextmanager

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import mmap
+import os
+import resource
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from raftify.errors import StorageCorrupted, StorageError
+from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.directory import open_readers
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.records import Changes
@@ -164,3 +168,125 @@ def test_a_snapshot_is_installed_after_the_directory_was_deleted(replica: Replic
     delete(file_of(replica).parent)
     replica.restore(snapshot)
     assert contents(replica.reader()) == {b"a": b"1"}
+
+
+# -- limits of the process ------------------------------------------------------------------
+
+
+def used_address_space() -> int:
+    return int(Path("/proc/self/statm").read_text().split()[0]) * mmap.PAGESIZE
+
+
+@contextmanager
+def limited(kind: int, value: int) -> Iterator[None]:
+    before = resource.getrlimit(kind)
+    resource.setrlimit(kind, (value, before[1]))
+    try:
+        yield
+    finally:
+        resource.setrlimit(kind, before)
+
+
+def grow(replica: Replica, mebibytes: int) -> None:
+    first = replica.head.revision
+    for number in range(first, first + mebibytes):
+        apply(replica, Changes({b"t%03d" % number: bytes(1 << 20)}))
+
+
+@pytest.fixture
+def small_map(tmp_path: Path) -> Iterator[Replica]:
+    """A replica whose map has 16 MiB, because it was opened with little address space."""
+    replica = Replica(tmp_path)
+    with limited(resource.RLIMIT_AS, used_address_space() + (300 << 20)):
+        replica.reset()
+    yield replica
+    replica.close(None)
+
+
+def test_the_records_leave_most_of_a_limited_address_space_to_the_program(tmp_path: Path) -> None:
+    before = used_address_space()
+    with limited(resource.RLIMIT_AS, before + (8 << 30)), ExitStack() as stack:
+        for number in range(3):
+            replica = Replica(tmp_path / str(number))
+            replica.reset()
+            stack.callback(replica.close, None)
+        assert used_address_space() - before < 2 << 30
+
+
+def test_a_full_map_grows_when_there_is_address_space(small_map: Replica) -> None:
+    with limited(resource.RLIMIT_AS, used_address_space() + (30 << 20)):
+        with pytest.raises(StorageFull, match="ulimit -v"):
+            grow(small_map, 20)
+        small_map.reader().close()
+    grow(small_map, 20)
+    snapshot = small_map.snapshot()
+    with limited(resource.RLIMIT_AS, used_address_space() + (300 << 20)):
+        small_map.restore(snapshot)
+    assert len(contents(small_map.reader())) == small_map.head.revision > 30
+
+
+def test_a_full_map_waits_for_the_open_readers_and_refuses_new_ones(small_map: Replica) -> None:
+    apply(small_map, Changes({b"a": b"1"}))
+    reader = small_map.reader()
+    with pytest.raises(StorageFull, match="when the running reads have ended"):
+        grow(small_map, 20)
+    with pytest.raises(StorageError, match="is being enlarged"):
+        small_map.reader()
+    assert contents(reader) == {b"a": b"1"}
+    grow(small_map, 5)
+    assert len(contents(small_map.reader())) == small_map.head.revision
+
+
+READ_WITH_A_SMALL_MAP = """
+import resource, sys
+from pathlib import Path
+from raftify.objects.store.lmdb_file import LmdbRecords
+
+used = int(Path("/proc/self/statm").read_text().split()[0]) * resource.getpagesize()
+resource.setrlimit(resource.RLIMIT_AS, (used + (300 << 20), resource.RLIM_INFINITY))
+records = LmdbRecords(Path(sys.argv[1]), readonly=True)
+print("opened", flush=True)
+sys.stdin.readline()
+print(sum(1 for _ in records.reader().scan(b"t", b"u")))
+"""
+
+
+def test_the_map_of_a_child_follows_the_file(replica: Replica) -> None:
+    command = [*PYTHON, "-c", READ_WITH_A_SMALL_MAP, str(file_of(replica))]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        assert child.stdout is not None
+        assert child.stdout.readline() == b"opened\n"
+        grow(replica, 40)
+        assert child.communicate(b"\n")[0] == b"40\n"
+
+
+def test_a_rebuild_can_be_repeated_after_a_lack_of_descriptors(replica: Replica) -> None:
+    """StorageFull makes the node repeat the call. Each round fails at a later descriptor."""
+    apply(replica, Changes({b"a": b"1"}))
+    snapshot = replica.snapshot()
+    for free in range(8):
+        for rebuild in (replica.reset, partial(replica.restore, snapshot)):
+            try:
+                with free_descriptors(free):
+                    rebuild()
+            except StorageFull as error:
+                assert "ulimit -n" in str(error)  # noqa: PT017 - the last rounds do not raise
+                rebuild()
+        assert contents(replica.reader()) == {b"a": b"1"}
+
+
+@contextmanager
+def free_descriptors(count: int) -> Iterator[None]:
+    """Let this process open only `count` more files."""
+    descriptors = [os.open(os.devnull, os.O_RDONLY) for _ in range(count + 1)]
+    for descriptor in descriptors:
+        os.close(descriptor)
+    with limited(resource.RLIMIT_NOFILE, descriptors[-1]):
+        yield
+
+
+def test_a_write_beyond_the_limit_for_files_names_it_and_can_be_repeated(replica: Replica) -> None:
+    with limited(resource.RLIMIT_FSIZE, 3 << 20), pytest.raises(StorageFull, match="ulimit -f"):
+        grow(replica, 4)
+    grow(replica, 2)
+    assert len(contents(replica.reader())) == replica.head.revision == 4

@@ -268,7 +268,7 @@ class HealthMonitor:
         for reported in problems_of(self._runner.state_machine):
             yield replace(reported, node_id=self._state.node_id)
         if cause := self._runner.condition.lack_of_space:
-            text = f"no entry is applied until there is disk space: {cause}"
+            text = f"no entry is applied until there is disk space or a higher limit: {cause}"
             yield self._own(ProblemKind.STATE_MACHINE, text)
         elif damage := self._runner.condition.damage:
             text = f"the state is wrong, and this node replaces it: {damage}"

@@ -33,7 +33,13 @@ from typing import Final
 
 import lmdb
 
-from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, LmdbLocks, private_opener
+from raftify.concurrency.files import (
+    FILE_MODE,
+    LOCK_SUFFIX,
+    LmdbLocks,
+    limit_advice,
+    private_opener,
+)
 from raftify.errors import (
     NotALogDirectory,
     StorageCorrupted,
@@ -257,9 +263,9 @@ class LmdbEnvironment:
                 "snapshots more often"
             )
         if getattr(error, "code", 0) in FULL_ERRORS or _is_disk_full(error, self.path):
+            advice = limit_advice(error) or ". Free some disk space"
             return StorageFull(
-                f"cannot {action} {self.path}: {error}. The write was rolled back. Free some disk "
-                "space"
+                f"cannot {action} {self.path}: {error}. The write was rolled back{advice}"
             )
         if isinstance(error, _CORRUPTION_ERRORS):
             return StorageCorrupted(f"cannot {action} {self.path}: {error}. {RECOVERY_HINT}")
@@ -274,7 +280,7 @@ class LmdbEnvironment:
                 f"for a map of {self._map_size:,} bytes: reduce lmdb_map_size, or increase the "
                 "limit `ulimit -v`"
             )
-        return StorageError(f"cannot {action} {self.path}: {error}")
+        return StorageError(f"cannot {action} {self.path}: {error}{limit_advice(error)}")
 
 
 def _register_open_file(path: Path) -> Path:
