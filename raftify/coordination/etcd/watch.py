@@ -1,8 +1,10 @@
 """The gRPC service Watch of etcd.
 
 One stream carries many watches, which the client creates and cancels with requests. The number of
-watches is limited for each stream and for the node. A refused watch does not end its stream. Each
-watch has a task that takes events from the member's `WatchHub` (`store/watches.py`), applies the
+watches is limited for each stream and for the node, and each caller has a share of the node's limit.
+A refused watch does not end its stream.
+
+Each watch has a task that takes events from the member's `WatchHub` (`store/watches.py`), applies the
 client's filters, and sends them. If the client does not read, these tasks wait. Their watches fall
 behind in the hub, and later read the history. A watch whose events were compacted is cancelled with
 `compact_revision`. A watch is also cancelled if a response would be too large for a message. With
@@ -154,6 +156,7 @@ class _Stream:
         def release(_: object) -> None:
             self._weight -= weight
             self._member.watch_count -= weight
+            self._call.context.count("watches", -weight)
 
         async with self._sending:
             if reason := self._problem(request, weight):
@@ -170,6 +173,7 @@ class _Stream:
             task = self._tasks.create_task(self._run(request))
             self._weight += weight
             self._member.watch_count += weight
+            self._call.context.count("watches", weight)
             task.add_done_callback(release)
             self._watches[request.watch_id] = _Watch(request, task)
             if request.progress_notify and not self._is_notifying:
@@ -194,6 +198,11 @@ class _Stream:
                 f"too many watches: the limits are {_MAX_STREAM_WATCHES} for a stream and "
                 f"{node_limit} for a node, and this one counts as {weight}; "
                 "cancel some, or watch a prefix"
+            )
+        if weight > self._call.context.available("watches", _MAX_NODE_WATCHES):
+            return (
+                f"too many watches: this node has {self._member.watch_count}, and this client has "
+                "used up its share; cancel some, or watch a prefix"
             )
         return ""
 

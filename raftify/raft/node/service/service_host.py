@@ -29,8 +29,8 @@ Invariants:
   `Config.max_send_queue_bytes` bytes are pending, and with ProposalTooLarge above
   `Config.max_proposal_bytes`.
 - At most `Config.max_client_calls` streams are open. A further stream replaces the one that has
-  been idle the longest, or is refused if none is idle. An idle stream is also closed if its next
-  message raises the unread bytes of all idle streams above 16 MiB.
+  been idle the longest, or is refused if none is idle. While the unread messages of all idle streams
+  exceed 16 MiB, the streams that have been idle the longest lose their message and are closed.
 - A stream never skips a message. Each id is valid for one read, and the read of a closed stream
   fails. A read also fails if it has no message and this node has no leader.
 - An exception that a handler raises fails only its call. Unless it is a RaftifyError, the caller
@@ -366,8 +366,8 @@ class ServiceHost:
         """Create a stream. At the limit, close the stream that has been idle the longest."""
         if self._service is None or self._service.stream is None:
             raise self._no_handler("stream")
-        # The transport lets one caller run at most half of this number of reads at the same time.
-        # It does not count idle streams, so one caller can have more than half of the open streams.
+        # The transport gives each caller a share of this number of reads. It counts an idle stream
+        # only briefly, so idle streams must make way for those of other callers.
         limit = self._config.max_client_calls
         if len(self._reading) >= limit:
             raise Overloaded(
@@ -390,15 +390,22 @@ class ServiceHost:
             return None
         except Exception as error:  # noqa: BLE001 - passed to the caller
             raise self._failure("stream", QueryFailed, error) from None
-        idle = self._idle
-        if stream not in self._reading and (
-            sum(each.unread_bytes for each in idle.values()) > _UNREAD_BYTES
-        ):
-            # Drop this stream with its message. The client's next read fails, so the client knows
-            # that it must open another stream.
-            self._idle = {name: each for name, each in idle.items() if each is not stream}
-            stream.step = None
+        if stream not in self._reading:
+            self._limit_unread()
         return message
+
+    def _limit_unread(self) -> None:
+        """Drop the oldest idle streams with a message, until the rest fits into `_UNREAD_BYTES`.
+
+        A client that still reads has been idle only briefly, so it keeps its stream. The next read
+        of a dropped stream fails, so its client knows that it must open another one.
+        """
+        excess = sum(stream.unread_bytes for stream in self._idle.values()) - _UNREAD_BYTES
+        for name, stream in [*self._idle.items()] if excess > 0 else ():
+            if stream.unread_bytes and excess > 0:
+                excess -= stream.unread_bytes
+                stream.step = None
+                del self._idle[name]
 
 
 def _close(stream: _Stream) -> None:

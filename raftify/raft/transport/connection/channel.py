@@ -34,9 +34,10 @@ import asyncio
 import gc
 import logging
 import os
+import secrets
 import sys
 import time
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from threading import Event
@@ -99,6 +100,14 @@ PEER_PORT_CONNECTIONS: Final = 100
 _MIN_CONNECTIONS: Final = 64
 #: gRPC aborts the process if the limit of connections is INT_MAX.
 _NO_LIMIT: Final = (1 << 31) - 2
+
+#: Precedes the id of the calling process, at the end of the header "user-agent". gRPC sends this
+#: header with each call of a channel. A node gives each process a share of its limits.
+_PROCESS_MARK: Final = "raftify-process/"
+#: The first part of that id. The second part is the pid, because a forked process inherits this one.
+_PROCESS_PREFIX: Final = secrets.token_hex(8)
+#: A longer id is cut, because the caller chooses it, and the node stores it.
+_MAX_PROCESS_LENGTH: Final = 32
 
 _Options = tuple[tuple[str, int | str], ...]
 
@@ -192,7 +201,16 @@ def channel_options(config: Config) -> _Options:
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.enable_retries", 0),
         ("grpc.enable_http_proxy", 0),
+        ("grpc.secondary_user_agent", f"{_PROCESS_MARK}{_PROCESS_PREFIX}-{os.getpid()}"),
     )
+
+
+def process_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
+    """Return the id of the calling process from the metadata of a call; "" if it has none."""
+    for key, value in metadata or ():
+        if key == "user-agent" and isinstance(value, str):
+            return value.partition(_PROCESS_MARK)[2][:_MAX_PROCESS_LENGTH]
+    return ""
 
 
 #: The channels and servers of this process. While there is one, gRPC has threads.

@@ -16,8 +16,8 @@ are sent without it, and 9 gets a separate callback.
 A stream must not use unlimited memory or time. It stops reading while it has 4,096 proposals or
 `Config.max_send_queue_bytes` without a sent result, and gRPC's flow control then slows the caller
 down. A large batch is passed on in parts of 256 items, which are treated as separate batches. A
-part also waits while its client has 4,096 unfinished proposals on all streams. A result that is too
-large for a message becomes OutcomeUnknown.
+part also waits while its client has its share of the unfinished proposals, which is at most 4,096
+on all streams. A result that is too large for a message becomes OutcomeUnknown.
 
 A client also has a share of the node's budget of bytes (`budget/accounts.py`) and of its time
 (`budget/slices.py`). Reading pauses while the client holds a quarter of the budget. If the client
@@ -197,8 +197,8 @@ class ProposeSession:
 
     async def _start(self, items: Sequence[pb.ProposeItem], size: int) -> None:
         """Pass on a batch in parts of `_STEP` items. A waiting batch counts with `size` bytes."""
-        call, account = self._call, self._call.account
-        if len(items) <= _STEP and account.proposals < MAX_PENDING:
+        call = self._call
+        if len(items) <= _STEP and call.may_propose(MAX_PENDING):
             size = 0  # the batch does not wait
         call.add(size)
         try:
@@ -208,9 +208,8 @@ class ProposeSession:
                     await call.wait_for_slice()
                 # A caller without room does not wait here, because its batch would stay in memory.
                 # `_submit` refuses the items instead.
-                while account.proposals >= MAX_PENDING and call.has_room and not self._is_member:
-                    account.progress.clear()
-                    await account.progress.wait()
+                while not call.may_propose(MAX_PENDING) and call.has_room:
+                    await call.wait_for_progress()
                 if call.is_far_above_share and not self._is_member:
                     # End the stream, because even an error for each item would need memory.
                     raise call.refusal()
@@ -259,7 +258,7 @@ class ProposeSession:
             requests.append((item.request_id, len(data), future))
             size += len(data)
         self._count(len(requests), size)
-        self._call.account.proposals += len(requests)
+        self._call.count("proposals", len(requests))
         # The entries of a batch are usually applied together.
         timer = future.get_loop().call_later(_BATCH_WAIT, self._end_batch, future)
         self._batches[future] = (requests, timer)
@@ -307,8 +306,7 @@ class ProposeSession:
                 self._results.append((request_id, error_to_wire(result)))
                 self._calls.count(result)
         self._count(0, change)
-        self._call.account.proposals -= len(self._results) - before
-        self._call.account.progress.set()
+        self._call.end_proposals(len(self._results) - before)
         self._results_ready.set()
         if self._has_ended:
             self._drop_results()

@@ -22,9 +22,9 @@ Invariants:
 - The stream never proposes, so a read-only client may open it.
 - The time for which a read waits for its reservation counts for the timeout of the read.
 - If a read gets no reservation within `Config.proposal_timeout`, or the running reads of its client
-  have reached half of `Config.max_pending_requests`, the rest of the batch fails with Overloaded. A
-  read also fails with Overloaded if its result exceeds 16 KiB and has no room in the budget. The
-  stream continues, unless a client holds three quarters of the budget.
+  have reached its share of `Config.max_pending_requests`, the rest of the batch fails with
+  Overloaded. A read also fails with Overloaded if its result exceeds 16 KiB and has no room in the
+  budget. The stream continues, unless a client holds three quarters of the budget.
 - A result that is not bytes, or too large for a message, fails with QueryFailed. An unexpected
   exception is logged, and the caller does not get its text.
 - The end of the stream cancels its reads, and releases all their bytes.

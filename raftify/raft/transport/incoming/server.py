@@ -50,7 +50,7 @@ from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.tasks import Deadline, settle
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
-from raftify.raft.transport.connection.channel import max_reassembled_bytes
+from raftify.raft.transport.connection.channel import max_reassembled_bytes, process_of
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.connection.trust import identify
 from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
@@ -149,16 +149,19 @@ class RaftServicer(RaftServiceServicer):
             PeerRejected, PermissionDenied: see `authorize`.
         """
         caller = self._authorize(rpc := RPCS[name], context)
-        return self._budget.admit(
-            caller, context.peer(), "stream" if rpc is READ_STREAM else "call"
-        )
+        return self._count(caller, context, "stream" if rpc is READ_STREAM else "call")
+
+    def _count(self, caller: VerifiedCaller, context: CallContext, kind: CallKind) -> ClientCall:
+        """Count a call for the process of `caller`; see `ClientBudget.admit`."""
+        process = process_of(context.invocation_metadata())
+        return self._budget.admit(caller, context.peer(), kind, process)
 
     @contextmanager
     def _admit_reader(self, context: CallContext, kind: CallKind) -> Iterator[ClientCall]:
         """Check and count a call of `services`. End it when its caller may no longer read."""
         caller = self._authorize(QUERY, context)
         with self._until_revoked(context, QUERY):
-            yield self._budget.admit(caller, context.peer(), kind)
+            yield self._count(caller, context, kind)
 
     def check_writer(self, context: CallContext) -> None:
         """Raise PermissionDenied unless the caller may propose."""
@@ -329,7 +332,7 @@ class RaftServicer(RaftServiceServicer):
 
         async def serve() -> None:
             caller = self._authorize(rpc, context)
-            call = self._budget.admit(caller, context.peer(), "call" if writes else "queries")
+            call = self._count(caller, context, "call" if writes else "queries")
             with self._until_revoked(context):
                 await self.send_accepted(context)
                 limit = negotiated_message_bytes(

@@ -96,6 +96,8 @@ class GrpcCall:
         self.peer = context.peer
         #: Waits while the caller holds many bytes. A stream awaits it before each large message.
         self.wait_for_room = call.wait_for_room
+        #: Returns True if `wait_for_room` would wait.
+        self.holds_much = call.holds_much
         #: Await it before a unary call builds a response above `Config.max_grpc_message_bytes`.
         self.reserve_large_response = call.reserve_large_response
         #: Await it before expensive work that does not directly follow a `read`.
@@ -104,10 +106,15 @@ class GrpcCall:
         self.keep = call.keep
         #: A lock that all calls of one caller share. Hold it while waiting for a resource that all
         #: callers share. Each caller then has only one call in the queue for that resource.
-        self.caller_lock = call.account.caller_lock
+        self.caller_lock = call.account.group.caller_lock
         #: A semaphore that all calls of one caller share. A stream holds it for each write that it
         #: runs concurrently, because the writes of other callers wait behind those writes.
-        self.writes = call.account.writes
+        self.writes = call.account.group.writes
+        #: `count(resource, change)` records the caller's use of a resource that all callers share.
+        #: The method must subtract its amounts before it returns.
+        self.count = call.count
+        #: `available(resource, capacity)` returns how much more of it the caller may use.
+        self.available = call.available
         #: True after the method has called `GrpcRouter.check_writer`.
         self.is_write = False
 

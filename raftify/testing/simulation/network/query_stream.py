@@ -340,9 +340,11 @@ class _RepeatableBudget(ClientBudget):
         super().__init__(config, logger)
         self.watcher = _IdleWatcher(config, self.limit, logger)
 
-    def admit(self, caller: VerifiedCaller, peer: str, kind: CallKind = "call") -> ClientCall:
-        call = super().admit(caller, peer, kind)
-        call.account.slices = _EndlessSlice(self.queue)
+    def admit(
+        self, caller: VerifiedCaller, peer: str, kind: CallKind = "call", process: str = ""
+    ) -> ClientCall:
+        call = super().admit(caller, peer, kind, process)
+        call.account.group.slices = _EndlessSlice(self.queue)
         return call
 
 

@@ -2,20 +2,31 @@
 
 A request of 10 bytes can have a response of 8 MiB, which stays in memory until the client reads it.
 So a limit for the number of calls does not limit the memory, and one client could take all of it.
-Therefore each caller has an account, and each call has a `ClientCall` that counts its messages. A
-caller is the name in a certificate, or without TLS a connection. All clients that use the cluster's
-secret are one caller. The *budget* is the limit for the bytes of all callers
-(`Config.max_client_bytes`, but at least four times `Config.max_grpc_message_bytes`).
+Therefore each caller has an account, and each call has a `ClientCall` that counts its messages. The
+*budget* is the limit for the bytes of all callers (`Config.max_client_bytes`, but at least four
+times `Config.max_grpc_message_bytes`).
+
+A caller is a process. The clients of raftify send a random id of their process with each call.
+For other programs, such as clients of etcd, each connection counts as a process.
 
 A caller gets more only while it has *room*. Each resource has a separate rule:
 
-- A new call: the caller must have fewer calls than remain free.
 - A message: the caller must hold fewer bytes than the budget minus the held bytes of all callers.
 - A reservation: the caller's reserved and held bytes together must be less than the budget minus
   the reserved bytes of all callers.
+- A proposal, a query or a watch of etcd: the caller must have fewer than remain free.
+- A new call: its connection must have fewer calls than remain free, and the caller fewer than twice
+  as many. So one client does not exclude the other clients of its process.
 
-So one caller gets about half, and a second caller half of the rest. A call passes up to three
-checks:
+So one caller gets about half, and a second caller half of the rest.
+
+An attacker can invent any number of process ids. Therefore each name in a certificate has an
+account, too, with the sums of its processes. The use of the process and that of its name together
+must be less than what remains free. So one such process gets a third, and all processes of a name
+get half. The holders of the cluster's secret have no common account, because each of them has all
+rights anyway. The same is true for all callers of a cluster without TLS.
+
+A call passes up to three checks:
 
 1. `ClientBudget.admit` counts the call, or refuses it. Each role and kind of call has a capacity.
 2. The size of a message is known only when the message exists. So a call that can have large
@@ -39,7 +50,10 @@ can exceed `Config.max_grpc_message_bytes`; it is outside the budget.
 
 Invariants:
 
-- `ClientBudget.held` is the sum of `held` of all accounts. The same is true for reservations.
+- `ClientBudget.held` is the sum of `held` of all processes, and `held` of a certificate is the sum
+  for its processes. The same is true for reservations and for `used`.
+- The processes of a certificate share their time slices, locks and semaphores (`_Account.group`).
+  These only delay calls, and separate ones would let an attacker take more time of the node.
 - A reservation ends after about one second at the latest, so slow calls do not stop other calls.
 - `ClientCall` drops no message of at most 16 KiB (1 KiB for the request of a call that can be idle
   for any time, such as a watch). The stream of proposals has stricter limits for its items.
@@ -53,6 +67,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
@@ -61,6 +76,7 @@ from typing import Final, Literal, TypeVar
 
 from raftify.errors import OutcomeUnknown, Overloaded, RaftifyError
 from raftify.raft.config import Config
+from raftify.raft.config.secret import HOLDER_NAME, SecretTls
 from raftify.raft.transport.connection.channel import calls_per_connection
 from raftify.raft.transport.incoming.budget.slices import CallQueue, TimeSlices
 from raftify.raft.transport.incoming.budget.watcher import (
@@ -68,7 +84,7 @@ from raftify.raft.transport.incoming.budget.watcher import (
     ClientConnection,
     MemoryWatcher,
 )
-from raftify.raft.transport.interface import VerifiedCaller
+from raftify.raft.transport.interface import CallerRole, VerifiedCaller
 
 T = TypeVar("T")
 #: The kinds of calls. Each kind has a separate capacity, so that idle calls cannot displace others.
@@ -97,6 +113,10 @@ SMALL_BYTES: Final = 16 << 10
 _SMALL_LONG_BYTES: Final = 1 << 10
 #: Seconds after which a reservation ends, so that a slow call does not delay waiting calls longer.
 _RESERVATION_SECONDS: Final = 1.0
+#: Seconds for which a call of ReadStream still counts after its end. The next call of its connection
+#: takes its place without a check. A watch is a series of such calls, and must not be refused in the
+#: middle because other callers have arrived since its start.
+_STREAM_PAUSE: Final = 2.0
 #: Seconds between two checks of the reservations and of the process's memory.
 _INTERVAL: Final = 0.1
 #: The number of concurrent writes on all streams of one caller; see `GrpcCall.writes`.
@@ -110,9 +130,9 @@ _RELAYED_QUERIES: Final = 32
 
 @dataclass(slots=True, eq=False)
 class _Account:
-    """The resources that one caller uses, on all its connections."""
+    """The resources that one process uses on all its connections, or all processes of a name."""
 
-    #: The name for the log: that of the certificate, or gRPC's name of the connection.
+    #: The name for the log: that of the certificate, or gRPC's name of the first connection.
     name: str
     #: The caller is a node of the cluster.
     is_member: bool
@@ -120,18 +140,16 @@ class _Account:
     #: quarter with each smaller response.
     estimate: int
     slices: TimeSlices
+    #: The account of the name in the certificate of this process, if that name has one.
+    certificate: _Account | None = None
     #: The number of running calls of all kinds.
     calls: int = 0
     #: The bytes of the requests and responses that are in memory.
     held: int = 0
     #: The bytes of the reservations.
     reserved: int = 0
-    #: The number of proposals without a result, on all streams.
-    proposals: int = 0
-    #: Is set when `proposals` decreases.
-    progress: asyncio.Event = field(default_factory=asyncio.Event)
-    #: The number of started queries without a result, on all streams.
-    queries: int = 0
+    #: The amounts of the resources of `ClientCall.count`, and the running calls by (role, kind).
+    used: Counter[Hashable] = field(default_factory=Counter)
     #: The calls that wait for a reservation, oldest first: the future that wakes the call, the
     #: call, and the seconds for which its reservation will last.
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
@@ -141,6 +159,16 @@ class _Account:
     large_response: asyncio.Lock = field(default_factory=asyncio.Lock)
     writes: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_STREAM_WRITES))
     relayed: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_RELAYED_QUERIES))
+
+    @property
+    def group(self) -> _Account:
+        """The account of the certificate, or this account if there is none."""
+        return self.certificate or self
+
+    def add_reserved(self, size: int) -> None:
+        self.reserved += size
+        if self.certificate is not None:
+            self.certificate.reserved += size
 
 
 class ClientBudget:
@@ -156,8 +184,10 @@ class ClientBudget:
         self.queue = CallQueue()
         self._reserved = 0
         self._accounts: dict[Hashable, _Account] = {}
-        #: The number of running calls, by (account, kind) and by (role, kind).
-        self._calls: Counter[Hashable] = Counter()
+        #: The sums of `used` of all processes.
+        self.used: Counter[Hashable] = Counter()
+        #: Is set when a proposal has ended, so that the streams which wait for a share check again.
+        self.progress = asyncio.Event()
         #: The accounts with waiting calls, in the order in which they are served.
         self._waiting: dict[_Account, None] = {}
         #: The bytes of each reservation, and the time of the event loop at which it ends.
@@ -170,67 +200,102 @@ class ClientBudget:
         self._timer: asyncio.TimerHandle | None = None
         self._next_cleanup = 0.0
 
-    def admit(self, caller: VerifiedCaller, peer: str, kind: CallKind = "call") -> ClientCall:
+    def admit(
+        self, caller: VerifiedCaller, peer: str, kind: CallKind = "call", process: str = ""
+    ) -> ClientCall:
         """Count a call until the current task ends, which includes the sending of its response.
 
         Args:
             peer: gRPC's name of the connection, such as "ipv4:10.0.0.1:5000".
+            process: the id that the caller has sent for its process; empty if there is none.
 
         Raises:
             Overloaded: the caller has its share of the calls of this kind, or the connection has
                 too many idle calls.
         """
-        name = caller.machine_name or caller.client_name or peer
-        account = self._accounts.get(key := (caller, caller.node_id or name))
-        if account is None:
-            estimate = self.config.max_grpc_message_bytes
-            account = self._accounts[key] = _Account(
-                name, bool(caller.node_id), estimate, TimeSlices(self.queue)
-            )
-        self.queue.on_call(account.slices)
-        loop, task, calls = asyncio.get_running_loop(), asyncio.current_task(), self._calls
+        loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
         if self._timer is None:
             self._timer = loop.call_later(_INTERVAL, self._check)
-        connection = self.watcher.on_call(peer, account)
-        own, role = (account, kind), (caller.role, kind)
-        if not account.is_member:
-            self._check_capacity(kind, calls[own], calls[role], connection)
+        process = self.watcher.process_of(peer) or process or peer
+        account = self._account_of(caller, peer, process)
+        self.queue.on_call(account.group.slices)
+        connection = self.watcher.on_call(peer, account.group, process)
         call = ClientCall(self, account, connection, peer, is_long=kind == "long")
+        resource = (caller.role, kind)
+        is_stream = kind == "stream" and not account.is_member
+        if is_stream and connection.paused_streams:
+            timer, forget = connection.paused_streams.pop()
+            timer.cancel()
+            forget(-1)
+        elif not account.is_member:
+            self._check_capacity(call, resource, connection)
 
         def count(change: int) -> None:
-            calls[own] += change
-            calls[role] += change
+            call.count(resource, change)
             account.calls += change
-            connection.calls += change
-            connection.long_calls += change if kind in ("stream", "long") else 0
-            if not calls[own]:
-                del calls[own]
+            if account.certificate is not None:
+                account.certificate.calls += change
+            connection.kinds[kind] += change
+
+        def end_pause() -> None:
+            _, forget = connection.paused_streams.popleft()
+            forget(-1)
 
         def end(_task: object) -> None:
-            count(-1)
+            if is_stream:
+                connection.paused_streams.append((loop.call_later(_STREAM_PAUSE, end_pause), count))
+            else:
+                count(-1)
             call.end()
 
         count(1)
         task.add_done_callback(end)
         return call
 
-    def _check_capacity(self, kind: CallKind, own: int, total: int, of: ClientConnection) -> None:
-        """Raise Overloaded if a caller may not start another call of `kind` on the connection `of`.
+    def _account_of(self, caller: VerifiedCaller, peer: str, process: str) -> _Account:
+        """Return the account of a member, or that of a client's process. Create a missing one."""
+        name = caller.machine_name or caller.client_name
+
+        def find(key: Hashable, label: str, certificate: _Account | None = None) -> _Account:
+            if (account := self._accounts.get(key)) is None:
+                estimate = self.config.max_grpc_message_bytes
+                account = self._accounts[key] = _Account(
+                    label, bool(caller.node_id), estimate, TimeSlices(self.queue), certificate
+                )
+            return account
+
+        if caller.node_id:
+            return find(caller, name or peer)
+        if not name or (name == HOLDER_NAME and isinstance(self.config.tls, SecretTls)):
+            return find((caller, name, process), peer)
+        return find((caller, name, process), name, find((caller, name), name))
+
+    def _check_capacity(
+        self, call: ClientCall, resource: tuple[CallerRole, CallKind], connection: ClientConnection
+    ) -> None:
+        """Raise Overloaded unless `call` may start on `connection`.
 
         Args:
-            own: the running calls of this kind of the caller.
-            total: the running calls of this kind of all callers with the same role.
+            resource: the role of the caller, and the kind of the call.
         """
-        if own >= _CAPACITY[kind] * self.config.max_client_calls - total:
+        _, kind = resource
+        capacity = _CAPACITY[kind] * self.config.max_client_calls
+        own, total = call.account.used[resource], self.used[resource]
+        free = capacity - total
+        if (
+            connection.kinds[kind] >= free
+            or own >= 2 * free
+            or (call.account.certificate is not None and call.available(resource, capacity) <= 0)
+        ):
             raise Overloaded(
                 f"this node already serves {total} client calls of this kind, {own} of them for "
                 "this caller (Config.max_client_calls): retry later, or use fewer concurrent calls"
             )
         limit = _LONG_SHARE * calls_per_connection(self.config)
-        if kind in ("stream", "long") and of.long_calls >= limit:
+        if kind in ("stream", "long") and connection.long_calls >= limit:
             raise Overloaded(
-                f"this connection already has {of.long_calls} streams and waiting calls "
+                f"this connection already has {connection.long_calls} streams and waiting calls "
                 "(Config.max_client_calls): open another one, or put several watches on one stream"
             )
 
@@ -257,16 +322,32 @@ class ClientBudget:
 
     def _has_room(self, account: _Account) -> bool:
         """Return True if `account` may make another reservation."""
-        used = account.reserved + account.held
-        return used < self.limit - self._reserved and not self.holds_much(account)
+        return self._room(account) > 0 and not self.holds_much(account)
+
+    def _room(self, account: _Account) -> int:
+        """Return by how many bytes the unreserved part of the budget exceeds the caller's use.
+
+        The held bytes of a certificate count twice, so that its reserved and held bytes together
+        stay near half of the budget.
+        """
+        group = account.group
+        held = group.held if account.certificate is None else 2 * group.held
+        return self.limit - self._reserved - group.reserved - held
 
     def holds_much(self, account: _Account) -> bool:
         """Return True if the calls of `account` must wait until it has released bytes.
 
         Calls wait from a quarter of the budget on, but the messages of a single caller are dropped
-        only from half of it. The difference is room for the calls that have already started.
+        only from half of it, or with a certificate from a third. The difference is room for the
+        calls that have already started. The processes of a certificate also wait shortly before
+        they hold half together. While the whole budget is used, each caller gets only one small
+        message at a time, because the small messages of many callers would have no limit.
         """
-        return account.held >= self.limit // 4
+        return (
+            account.held >= self.limit // 4
+            or account.group.held >= self.limit * 7 // 16
+            or (self.held >= self.limit and account.held >= SMALL_BYTES)
+        )
 
     def is_reserved(self, call: ClientCall, size: int) -> bool:
         """Return True if a message of `size` can use the reservation of `call`."""
@@ -285,7 +366,7 @@ class ClientBudget:
         # The minimum limits the number of calls that start at once, in case their responses are
         # much larger than the estimate.
         size = max(call.account.estimate, self.limit // 256)
-        call.account.reserved += size
+        call.account.add_reserved(size)
         self._reserved += size
         self._reservations[call] = size, asyncio.get_running_loop().time() + seconds
 
@@ -299,7 +380,7 @@ class ClientBudget:
         # A member makes no reservations. The reservation of a client may have ended already.
         if not size:
             return wanted if account.is_member else 1, 0
-        room = self.limit - self._reserved - account.reserved - account.held
+        room = self._room(account)
         # This is the rule of `_has_room` for many reservations. Each takes `2 * size` from `room`:
         # the caller has `size` more, and `size` less is free. The division rounds up.
         count = max(min(wanted, 1 - -room // (2 * size)), 1)
@@ -311,7 +392,7 @@ class ClientBudget:
         if (reservation := self._reservations.pop(call, None)) is not None:
             if size := reservation[0] + change:
                 self._reservations[call] = size, reservation[1]
-            call.account.reserved += change
+            call.account.add_reserved(change)
             self._reserved += change
             if self._waiting:
                 self.wake()
@@ -331,7 +412,7 @@ class ClientBudget:
     def release(self, call: ClientCall, *, wake: bool = True) -> None:
         """End the reservation of `call`, if it has one."""
         size, _ = self._reservations.pop(call, (0, 0))
-        call.account.reserved -= size
+        call.account.add_reserved(-size)
         self._reserved -= size
         if wake:
             self.wake()
@@ -384,7 +465,54 @@ class ClientCall:
     @property
     def has_room(self) -> bool:
         """True if the caller holds fewer bytes than are free, so it may hold another message."""
-        return self.account.held < self._budget.limit - self._budget.held
+        account = self.account
+        held = account.held + (account.certificate.held if account.certificate else 0)
+        return held < self._budget.limit - self._budget.held
+
+    def holds_much(self) -> bool:
+        """Return True if `wait_for_room` would wait."""
+        return self._budget.holds_much(self.account) and not self.account.is_member
+
+    def count(self, resource: Hashable, change: int) -> None:
+        """Add `change` to the caller's use of `resource`. A member's use is not counted."""
+        account = self.account
+        if not account.is_member:
+            self._budget.used[resource] += change
+            account.used[resource] += change
+            if account.certificate is not None:
+                account.certificate.used[resource] += change
+
+    def available(self, resource: Hashable, capacity: int) -> int:
+        """Return how much more of `resource` the caller may use. It can be negative.
+
+        Args:
+            capacity: the limit for all callers together.
+        """
+        account = self.account
+        surplus = capacity - self._budget.used[resource] - account.used[resource]
+        # Each further unit counts for the total, for the process, and for its certificate.
+        if account.certificate is None:
+            return math.ceil(surplus / 2)
+        return math.ceil((surplus - account.certificate.used[resource]) / 3)
+
+    def may_propose(self, limit: int) -> bool:
+        """Return True if the caller may start more proposals; `limit` is that of a single caller.
+
+        All callers have a common limit, too, because each proposal delays the later entries of the
+        log. A caller without proposals can always start some.
+        """
+        is_idle = not self.account.group.used["proposals"]
+        return is_idle or self.available("proposals", 2 * limit) > 0
+
+    def end_proposals(self, count: int) -> None:
+        """Record that `count` proposals have their results."""
+        self.count("proposals", -count)
+        self._budget.progress.set()
+
+    async def wait_for_progress(self) -> None:
+        """Wait until a proposal of any caller has ended."""
+        self._budget.progress.clear()
+        await self._budget.progress.wait()
 
     @property
     def is_far_above_share(self) -> bool:
@@ -393,7 +521,7 @@ class ClientCall:
         Small messages are accepted without room, so they can add up to this. A stream of the caller
         then ends with Overloaded at its next batch.
         """
-        return self.account.held > self._budget.limit * 3 // 4
+        return self.account.group.held > self._budget.limit * 3 // 4
 
     def _accepts(self, size: int, small: int = SMALL_BYTES) -> bool:
         """Return True if a message of `size` bytes may stay in memory."""
@@ -407,7 +535,10 @@ class ClientCall:
 
         The end of the call does not release these bytes, because a proposal can outlast its stream.
         """
-        self.account.held += size
+        account = self.account
+        account.held += size
+        if account.certificate is not None:
+            account.certificate.held += size
         self._budget.held += size
         if size < 0:
             self._budget.wake()
@@ -426,7 +557,7 @@ class ClientCall:
             has_effect: the message is the response to a write that was executed.
         """
         reason = (
-            f"this node holds {self.account.held >> 20} MiB of this caller's requests and "
+            f"this node holds {self.account.group.held >> 20} MiB of this caller's requests and "
             "responses (Config.max_client_bytes): use fewer concurrent calls"
         )
         if has_effect:
@@ -458,17 +589,20 @@ class ClientCall:
 
         Raises:
             Overloaded: there was no room in time, or the running queries of the caller have reached
-                half of `Config.max_pending_requests`. Slow queries need this second limit, because
-                their reservations end after a second.
+                its share of `Config.max_pending_requests`. Slow queries need this second limit,
+                because their reservations end after a second.
         """
         part = ClientCall(self._budget, self.account, self._connection, self.peer, is_long=False)
         await part.reserve()
-        account, limit = self.account, (self._budget.config.max_pending_requests + 1) // 2
-        if not account.is_member and (wanted := min(wanted, limit - account.queries)) <= 0:
+        available = self.available("queries", self._budget.config.max_pending_requests)
+        if not self.account.is_member and (wanted := min(wanted, available)) <= 0:
             self._budget.release(part)
-            raise Overloaded(f"{limit} queries of this caller are running: use fewer at a time")
+            raise Overloaded(
+                f"{self.account.group.used['queries']} queries of this caller are running, and "
+                f"{self._budget.used['queries']} of all callers: use fewer at a time"
+            )
         count, part._unit = self._budget.multiply(part, wanted)
-        account.queries += count
+        self.count("queries", count)
         return part, count
 
     def hold_result(self, size: int) -> bool:
@@ -480,7 +614,7 @@ class ClientCall:
 
     def end_queries(self, count: int) -> None:
         """Release the reservations of `count` queries."""
-        self.account.queries -= count
+        self.count("queries", -count)
         self._budget.resize(self, -count * self._unit)
 
     async def reserve_large_response(self) -> None:
@@ -495,11 +629,12 @@ class ClientCall:
                 the watcher to disconnect one client that does not read its response.
         """
         budget, task = self._budget, asyncio.current_task()
+        own_turn = self.account.group.large_response
         assert task is not None
         try:
             async with asyncio.timeout(UNREAD_SECONDS * 3 / 2):
-                await self.account.large_response.acquire()
-                task.add_done_callback(lambda _: self.account.large_response.release())
+                await own_turn.acquire()
+                task.add_done_callback(lambda _: own_turn.release())
                 await budget.large_response.acquire()
         except TimeoutError:
             raise Overloaded("this node is sending other large responses: retry later") from None
@@ -515,7 +650,7 @@ class ClientCall:
         Raises:
             Overloaded: the wait took `Config.proposal_timeout`.
         """
-        relayed, task = self.account.relayed, asyncio.current_task()
+        relayed, task = self.account.group.relayed, asyncio.current_task()
         assert task is not None
         try:
             async with asyncio.timeout(self._budget.config.proposal_timeout):
@@ -530,10 +665,9 @@ class ClientCall:
         """Wait while the caller holds a quarter of the budget.
 
         A stream calls this before it reads or builds its next message. The reservations of the
-        caller do not start such a wait, so that its slow queries delay no lease renewal and no
-        watch.
+        caller do not start such a wait, so that its slow queries delay no write and no watch.
         """
-        while self._budget.holds_much(self.account) and not self.account.is_member:
+        while self.holds_much():
             # The short reservation keeps all waiting streams from continuing at the same time. Its
             # size is only an estimate, and the streams that were woken earlier can have used more.
             # So the loop checks again.
@@ -542,7 +676,7 @@ class ClientCall:
     async def wait_for_slice(self) -> None:
         """Wait for a time slice of the caller. Call it before a request is decoded or started."""
         if not self.account.is_member:
-            await self.account.slices.wait()
+            await self.account.group.slices.wait()
 
     async def yield_to_new_calls(self) -> None:
         """Wait for a time slice, but only while the caller floods gRPC's queue of new calls.
@@ -550,7 +684,7 @@ class ClientCall:
         A running call does this before further work, so that the event loop has time for that
         queue.
         """
-        if self._budget.queue.is_flooded_by(self.account.slices):
+        if self._budget.queue.is_flooded_by(self.account.group.slices):
             await self.wait_for_slice()
 
     async def read(self, read: Callable[[], Awaitable[T]]) -> T:

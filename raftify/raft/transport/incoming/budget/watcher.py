@@ -39,9 +39,10 @@ import asyncio
 import logging
 import socket
 import time
-from collections import Counter
+from collections import Counter, deque
+from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from raftify.concurrency.event_loop import owns_process
@@ -82,18 +83,33 @@ class _Call(Protocol):
 class ClientConnection:
     """One TCP connection of a caller, with the numbers for the estimate of incomplete requests."""
 
-    #: The caller of the latest call on this connection.
+    #: The caller of the latest call on this connection. With a certificate, it stands for all
+    #: processes of that name, so that an attacker cannot hide behind many process ids.
     account: _Account
     #: The time of the event loop up to which `explained` includes the pings.
     checked_at: float
     #: The received bytes that are not in gRPC's buffers any more: delivered requests and overhead.
     explained: int = 0
-    #: The number of running calls.
-    calls: int = 0
-    #: The number of those calls that have the kind "stream" or "long".
-    long_calls: int = 0
+    #: The process id of the running calls.
+    process: str = ""
+    #: The number of running calls, by their kind.
+    kinds: Counter[str] = field(default_factory=Counter)
     #: The number of those calls that are reading a request.
     reads: int = 0
+    #: The calls of ReadStream that have ended but still count, oldest first: the timer after which
+    #: a call no longer counts, and the function that changes its count.
+    paused_streams: deque[tuple[asyncio.TimerHandle, Callable[[int], None]]] = field(
+        default_factory=deque
+    )
+
+    @property
+    def calls(self) -> int:
+        return self.kinds.total()
+
+    @property
+    def long_calls(self) -> int:
+        """The number of running calls that can be idle for a long time."""
+        return self.kinds["stream"] + self.kinds["long"]
 
     def on_request(self, size: int) -> None:
         """Record that gRPC has delivered a request of `size` bytes, which came with overhead."""
@@ -132,12 +148,21 @@ class MemoryWatcher:
         self._lowest = self._resident
         self._next_collection = 0.0
 
-    def on_call(self, peer: str, account: _Account) -> ClientConnection:
+    def process_of(self, peer: str) -> str:
+        """Return the process id of the running calls on a connection, or "" if it has none.
+
+        Further calls get the same id. Otherwise one connection could create thousands of accounts.
+        """
+        connection = self._connections.get(peer)
+        return connection.process if connection is not None and connection.calls else ""
+
+    def on_call(self, peer: str, account: _Account, process: str) -> ClientConnection:
         """Record a new call on the connection that gRPC names `peer`; return the connection."""
         if (connection := self._connections.get(peer)) is None:
             now = asyncio.get_running_loop().time()
             connection = self._connections[peer] = ClientConnection(account, now)
         connection.account = account
+        connection.process = process
         connection.explained += _CALL_FRAMES
         return connection
 
@@ -209,7 +234,7 @@ class MemoryWatcher:
         """Close connections until the incomplete requests in `sizes` fit into the budget.
 
         The caller with the most bytes loses its largest connections first. Its other connections
-        stay open, because all programs that have the cluster's secret count as one caller.
+        stay open, because they can belong to other programs with the same certificate.
         """
         totals: Counter[_Account] = Counter()
         largest_last: dict[_Account, list[str]] = {}
