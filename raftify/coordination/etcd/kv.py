@@ -224,8 +224,10 @@ async def keep_alive(call: EtcdCall, _: object) -> None:
                 waiting[request.ID] += 1
                 call.context.keep(_WAITING_BYTES)
                 await requests.put(request.ID)
-                if requests.qsize() > _BACKLOG:
-                    await call.context.wait_for_room()
+                if requests.qsize() > _BACKLOG and call.context.holds_much():
+                    # Wait only for this stream. The caller's unread watches can hold its share for
+                    # longer than a TTL.
+                    await requests.join()
             else:
                 call.member.batcher.throttle()
         await requests.join()

@@ -48,7 +48,6 @@ from typing import Final, TypeVar
 from raftify.concurrency.event_loop import monotonic
 from raftify.coordination.primitives.connection import LOGGER, RELEASE_TASK, Connection, call
 from raftify.coordination.store.operations import Range, StoredKey
-from raftify.coordination.store.protocol import MAX_VALUES
 from raftify.coordination.store.state import BlockEnd, Coordination
 from raftify.errors import NodeStopped, RaftifyError
 
@@ -64,8 +63,9 @@ _CHECK_INTERVAL: Final = 0.25
 _MIN_SUSPEND: Final = 0.1
 #: Seconds until a lease begins to watch its key. A lock that is released earlier needs no watch.
 _WATCH_DELAY: Final = 0.05
-#: The maximum number of leases in one `renew_leases`, so that it stays below `MAX_VALUES`.
-_BATCH: Final = MAX_VALUES // 2
+#: The maximum number of leases in one `renew_leases`. An id has up to 9 bytes, and only an entry of
+#: up to 4,000 bytes is urgent; see `Raft.session`.
+_BATCH: Final = 400
 
 
 def _suspended_seconds() -> float:

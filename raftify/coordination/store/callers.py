@@ -9,7 +9,8 @@ takes the unbound method and its arguments, and type checkers verify both::
 `StoreCaller` encodes them with `protocol.py`. It proposes commands through a `Session`, so a retry
 after a change of the leader does not run a command twice. Its reads are linearizable, and an error
 of the store's method is raised in the caller. `set_limit` sends an administrator's request to
-`settings.py`.
+`settings.py`. The renewals of leases use a second, urgent session. So they wait neither behind the
+other commands of this process, nor behind those of the clients that a member serves.
 
 `MemberCaller` is for the process of a member, where the etcd API and the watches read much data.
 Its `read` encodes nothing. It registers a function in the state machine under a secret key, and
@@ -50,6 +51,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _COMMANDS: Final = {method.name: method for method in COMMANDS.values()}
+_RENEWALS: Final = frozenset({"renew", "renew_leases"})
 (_SET_LIMIT,) = SETTINGS.values()
 _QUERIES: Final = {method.name: method for method in QUERIES.values()}
 
@@ -63,6 +65,7 @@ class StoreCaller:
     def __init__(self, target: Raft[CoordinationMachine] | RaftServiceClient) -> None:
         self._target = target
         self._session = target.session()
+        self._renewals = target.session(urgent=True)
         self._timeout: float | None = None
 
     def with_timeout(self, timeout: float) -> Self:
@@ -80,8 +83,9 @@ class StoreCaller:
         """
         method = _COMMANDS[command.__name__]
         request = method.encode_request(args, kw)
+        session = self._renewals if method.name in _RENEWALS else self._session
         try:
-            response = await self._session.propose(request, timeout=self._timeout)
+            response = await session.propose(request, timeout=self._timeout)
         except RejectEntry as error:
             raise UnsupportedCommand(str(error)) from None
         except LocalApplyPending as error:

@@ -86,7 +86,7 @@ from raftify.raft.peers import (
     reachable_address,
 )
 from raftify.raft.service import response_bytes
-from raftify.raft.sessions import with_owner
+from raftify.raft.sessions import as_urgent, with_owner
 from raftify.raft.state_machine import AbstractLogEntry, Machine, Machine_co
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.records.directory import set_aside_log
@@ -621,13 +621,23 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
         self._node.context.background.add(task)
         return task
 
-    def session(self) -> Session:
-        """Return a new `Session`, whose `propose` retries after failures without duplicates."""
+    def session(self, *, urgent: bool = False) -> Session:
+        """Return a new `Session`, whose `propose` retries after failures without duplicates.
+
+        Args:
+            urgent: its entries of up to 4,000 bytes do not wait for other proposals or for unread
+                responses on their way to the leader. Use it for a few small entries with a
+                deadline, such as the renewals of leases. The leader applies all entries in the
+                order of its log.
+        """
+        check_bool("urgent", urgent)
         owner = self._node.service.own_program.owner
-        return Session(
-            lambda entry, timeout: self.propose(with_owner(entry, owner), timeout=timeout),
-            self._node.config.proposal_timeout,
-        )
+
+        def propose(entry: bytes, timeout: float | None) -> Awaitable[bytes]:
+            owned = with_owner(entry, owner)
+            return self.propose(as_urgent(owned) if urgent else owned, timeout=timeout)
+
+        return Session(propose, self._node.config.proposal_timeout)
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None

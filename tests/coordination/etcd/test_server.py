@@ -488,7 +488,7 @@ async def test_only_a_backlog_of_renewals_drops_repetitions(leases: int, respons
     receive = AsyncMock(side_effect=[*(pb.LeaseKeepAliveRequest(ID=i) for i in ids * 3), None])
     call = Mock(receive=receive, send=AsyncMock(), header=lambda _: None)
     call.writer().call = AsyncMock(return_value=LeaseInfo(1, 1, 10, 10))
-    call.context = AsyncMock(writes=asyncio.Semaphore(8), keep=Mock())
+    call.context = AsyncMock(writes=asyncio.Semaphore(8), keep=Mock(), holds_much=bool)
     await kv.keep_alive(call, None)
     assert [each.args[0].ID for each in call.send.await_args_list] == ids * responses
     assert call.member.batcher.throttle.called == (responses == 1)

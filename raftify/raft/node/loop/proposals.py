@@ -57,7 +57,7 @@ from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
 from raftify.raft.node.loop.quota import StorageQuota
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.loop_queue import Proposal
-from raftify.raft.sessions import RESERVE_HEADER, Rejection
+from raftify.raft.sessions import MAX_URGENT_BYTES, RESERVE_HEADER, Rejection
 
 T = TypeVar("T")
 
@@ -65,7 +65,7 @@ T = TypeVar("T")
 _MAX_PROPOSALS_PER_ITERATION: Final = 4096
 #: A batch of more bytes must leave a sixteenth of `max_uncommitted_size` free. So a flood of large
 #: proposals does not keep small ones out, such as the renewals of leases.
-_SMALL_BYTES: Final = 4096
+_SMALL_BYTES: Final = MAX_URGENT_BYTES
 
 
 class RequestQueue:

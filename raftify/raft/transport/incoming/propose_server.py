@@ -26,6 +26,10 @@ items and 16 KiB. While the share is used up, a result that exceeds the size of 
 1 KiB becomes OutcomeUnknown. If the client holds over three quarters of the budget, the whole
 stream ends with Overloaded. Of these rules, only the one for results applies to a member.
 
+An *urgent* stream carries the renewals of leases, which must not wait for the unread watches or the
+large writes of their client. Where another stream would wait for the client's share, it waits only
+for its own results. So it has one small batch at a time. A larger batch gets no such preference.
+
 Invariants:
 
 - Items are passed on in the order of the stream. Results can have another order.
@@ -99,6 +103,7 @@ class ProposeSession:
         call: ClientCall,
         calls: Calls,
         leader: LeaderApi | None = None,
+        is_urgent: bool = False,
     ) -> None:
         """Create a session.
 
@@ -109,7 +114,11 @@ class ProposeSession:
             calls: the metrics for the proposals of a client. Forwarded proposals are not recorded
                 here, because the forwarding member records them.
             leader: processes the proposals of a client. None: `node` does, if it leads.
+            is_urgent: the caller has marked the stream as urgent.
         """
+        self._is_urgent = is_urgent
+        #: The latest batch was small, and on an urgent stream.
+        self._has_preference = False
         self._node = node
         self._leader = leader
         self._propose = (leader or node).propose
@@ -180,9 +189,19 @@ class ProposeSession:
         while await self._read_batch(read):
             await asyncio.sleep(0)  # many batches must not block the event loop
             await self._wait_for_capacity()
-            await self._call.wait_for_room()
+            await self._wait_for_share()
         self._no_more_requests = True
         self._results_ready.set()
+
+    async def _wait_for_share(self) -> None:
+        """Wait until the caller's share allows another batch on this stream."""
+        call = self._call
+        if not self._has_preference:
+            await call.wait_for_room()
+            return
+        while self._pending and (call.holds_much() or not call.may_propose(MAX_PENDING)):
+            self._capacity.clear()
+            await self._capacity.wait()
 
     async def _read_batch(self, read: Callable[[], Awaitable[object]]) -> bool:
         """Read one batch and pass it on. Return False at the end of the stream."""
@@ -191,6 +210,7 @@ class ProposeSession:
             return False
         items = decode_request(pb.ProposeBatch.FromString, self.NAME, data).items
         size = len(data) + len(items) * _PARSED_BYTES
+        self._has_preference = self._is_urgent and len(data) <= 2 * SMALL_BYTES and _is_small(items)
         del data
         await self._start(items, size)
         return True
@@ -208,7 +228,7 @@ class ProposeSession:
                     await call.wait_for_slice()
                 # A caller without room does not wait here, because its batch would stay in memory.
                 # `_submit` refuses the items instead.
-                while not call.may_propose(MAX_PENDING) and call.has_room:
+                while not (call.may_propose(MAX_PENDING) or self._has_preference) and call.has_room:
                     await call.wait_for_progress()
                 if call.is_far_above_share and not self._is_member:
                     # End the stream, because even an error for each item would need memory.

@@ -78,6 +78,7 @@ from raftify.raft.transport.protocol.handshake import (
     LIMIT_KEY,
     Metadata,
     check_messages,
+    is_urgent,
     negotiated_message_bytes,
     read_handshake,
     wants_forwarding,
@@ -317,6 +318,12 @@ class RaftServicer(RaftServiceServicer):
         """Serve ProposeStream if `rpc` is PROPOSE, or QueryStream if it is QUERY."""
         writes, latencies = rpc.is_mutation, self._service.latencies
         create = ProposeSession if writes else partial(QuerySession, logger=self._logger)
+        urgent = writes and is_urgent(context.invocation_metadata())
+        kind: CallKind = "call" if writes else "queries"
+        if urgent and self.services.is_serving:
+            # The renewals of leases count like those of etcd, so that short calls cannot exclude
+            # them. A node without such services has no memory for that many long calls.
+            kind = "long"
 
         async def write_to_node(results: bytes) -> None:
             # The forwarding member returns a result only after it has applied the entry itself. So
@@ -332,7 +339,7 @@ class RaftServicer(RaftServiceServicer):
 
         async def serve() -> None:
             caller = self._authorize(rpc, context)
-            call = self._count(caller, context, "call" if writes else "queries")
+            call = self._count(caller, context, kind)
             with self._until_revoked(context):
                 await self.send_accepted(context)
                 limit = negotiated_message_bytes(
@@ -347,6 +354,7 @@ class RaftServicer(RaftServiceServicer):
                     call=call,
                     calls=latencies.write if writes else latencies.read,
                     leader=self._leader_for(caller, context),
+                    is_urgent=urgent,
                 )
                 self._sessions.add(session)
                 try:

@@ -7,6 +7,9 @@ proposals, and the requests for a `Service`. Its subclass `QueryStream` carries 
 calls all of these items proposals. The stream opens for the first proposal, and again for the first
 after a failure.
 
+A stream keeps the order of its items, so the renewal of a lease could wait behind 64 MiB of large
+proposals. Therefore urgent entries (`raft/sessions.py`) have a third stream, `UrgentStream`.
+
 Example: proposals A and B were written with the ids 7 and 8, and C still waits in the queue. The
 result of 8 arrives and resolves the future of B. Then the connection breaks. A fails with
 `OutcomeUnknown`, because the node may have appended it. C fails with `PeerUnreachable`, because it
@@ -65,6 +68,7 @@ from raftify.raft.transport.connection.rpc_errors import (
 )
 from raftify.raft.transport.protocol.handshake import (
     LIMIT_KEY,
+    URGENT,
     Metadata,
     is_accepted,
     negotiated_message_bytes,
@@ -72,8 +76,6 @@ from raftify.raft.transport.protocol.handshake import (
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_from_wire
 
-#: The bytes of proposals in one message. A larger proposal is sent alone.
-_BATCH_BYTES: Final = 1 << 20
 #: The bytes that a proposal needs in a message beside its data, for its id and its timeout.
 _PER_ITEM_BYTES: Final = 32
 #: The bytes of memory that a waiting proposal needs beside its data, for its tuple and its future.
@@ -110,6 +112,10 @@ class ProposalStream:
     _ITEM, _ITEMS = "proposal", "proposals"
     #: The error for an item that was sent, and whose result did not arrive.
     _LOST: type[RaftifyError] = OutcomeUnknown
+    #: The bytes of proposals in one message. A larger proposal is sent alone.
+    _BATCH_BYTES = 1 << 20
+    #: The metadata that distinguishes this kind of stream.
+    _MARK: Metadata = ()
 
     def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
         self._loop = asyncio.get_running_loop()
@@ -230,7 +236,7 @@ class ProposalStream:
         """
         stub = await self._dialer.stub(timeout=self._config.request_timeout)
         limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
-        call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, limit))
+        call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, *self._MARK, limit))
         reading: asyncio.Task[None] | None = None
         # Wait for the node's acceptance as long as the newest proposal can wait. Giving up earlier
         # does not help with a slow node: the next stream would wait behind its other calls again.
@@ -294,7 +300,7 @@ class ProposalStream:
         unsent = self._unsent
         batch = pb.ProposeBatch()
         limit = max_payload_bytes(self._max_bytes)
-        room = min(_BATCH_BYTES, limit)
+        room = min(self._BATCH_BYTES, limit)
         add = batch.items.add
         now = self._loop.time()
         id_before = self._last_id
@@ -407,6 +413,13 @@ class ProposalStream:
         return PeerUnreachable(
             f"a {self._ITEM} to {self._address} was not sent before its deadline"
         )
+
+
+class UrgentStream(ProposalStream):
+    """Sends urgent entries. A node accepts such small batches also from a caller without room."""
+
+    _BATCH_BYTES = 16 << 10
+    _MARK = (URGENT,)
 
 
 class QueryStream(ProposalStream):

@@ -91,7 +91,8 @@ T = TypeVar("T")
 #: - "call": a short unary call, or a stream of proposals.
 #: - "stream": a call of ReadStream, which waits for a message of `Service.stream`.
 #: - "probe": a health check.
-#: - "long": a `GrpcMethod` that can be idle for any time, such as a watch or a waiting lock.
+#: - "long": a `GrpcMethod` that can be idle for any time, such as a watch or a waiting lock. On
+#:   a node with such methods, also a stream of urgent proposals.
 #: - "queries": the stream of queries that each reading client keeps open.
 CallKind = Literal["call", "stream", "probe", "long", "queries"]
 
