@@ -54,8 +54,7 @@ class ClusterWatch(BlockingIterator[T]):
     def is_connected(self) -> bool:
         """True if the connection of this watch has reached the leader within the last 10 s.
 
-        For a watch of the coordination service, the member that sends the changes had also caught
-        up with the leader. For a watch of replicated objects on a `Client`, that member can lag.
+        The member that sends the changes had also caught up with the leader at that time.
 
         It is False before the first iteration and after the end. Reading it never waits.
         """

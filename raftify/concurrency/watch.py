@@ -3,9 +3,8 @@
 A quiet cluster and a lost cluster both send no changes, so a watch alone cannot distinguish them.
 Therefore each *connection* (the client or node that creates watches) has a `Contact`, which runs a
 *check* every 5 s. A check calls the connection's `confirm` function, which makes a linearizable
-read, and so needs a leader with a quorum. The `confirm` of the coordination service also waits
-until the member that sends the changes has the revision of that read. The `confirm` of replicated
-objects does not. All watches of the connection share these checks.
+read, and so needs a leader with a quorum. It also waits until the members that send the changes
+have caught up with the leader. All watches of the connection share these checks.
 
 Example: a watch has a `timeout` of 30 s, and the network fails. The next check begins at second
 100, and tries again 0.5 s after each error. At second 105, `is_connected` becomes False and one
@@ -133,8 +132,7 @@ class ClusterWatch(ClosableIterator[T]):
     def is_connected(self) -> bool:
         """True if the connection of this watch has reached the leader within the last 10 s.
 
-        For a watch of the coordination service, the member that sends the changes had also caught
-        up with the leader. For a watch of replicated objects on a `Client`, that member can lag.
+        The member that sends the changes had also caught up with the leader at that time.
 
         It is False before the first iteration and after the end. Any thread can read it.
         """

@@ -255,7 +255,7 @@ class StateCaller(Generic[S]):
         command changes no selected record. A slow reader delays no member, because each member
         keeps its last 12 to 16 MiB of changes in memory. A node's watch ends when the node stops. A
         client's watch continues on another member after a failure. `is_connected` of the iterator
-        shows whether the leader is reachable.
+        shows whether the leader is reachable, and the member of the watch has caught up with it.
 
         Args:
             table: selects one table; by default all fields. The member applies the filter.
@@ -293,9 +293,14 @@ class StateCaller(Generic[S]):
     async def _confirm_watches(self) -> None:
         """Make a cheap linearizable read. It shows that the cluster has a leader with a quorum.
 
-        On a client, it does not show that the member that serves a watch has caught up.
+        A node answers the read from the state that its watches show. The watches of a client can be
+        on other members than the leader, so these must answer, too. A watch leaves a member that
+        fails to do so.
         """
-        await self._connected()[0].query(POSITION_QUERY)
+        target, _ = self._connected()
+        await target.query(POSITION_QUERY)
+        if isinstance(target, RaftServiceClient):
+            await target.check_streams(POSITION_QUERY)
 
     def _follow(self, request: WatchRequest) -> AsyncGenerator[WatchUpdate, None]:
         """Return the updates of a client's watch. `Member` uses its local history instead."""

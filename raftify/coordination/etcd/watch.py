@@ -254,9 +254,10 @@ class _Stream:
                 size = 0
             part.append(event)
             if (size := size + event_size) > limit:
+                remedy = "increase it" if request.fragment else "create the watch with `fragment`"
                 return (
                     f"the events of revision {event.kv.mod_revision} exceed "
-                    "Config.max_grpc_message_bytes: create the watch with `fragment`"
+                    f"Config.max_grpc_message_bytes: {remedy}"
                 )
         if part:
             await self._send(request.watch_id, revision, events=_emptied(part))

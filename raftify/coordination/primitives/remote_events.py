@@ -4,7 +4,8 @@ A client's watches must continue without a gap when their member fails. All watc
 share one Watch stream to one member, which `etcd/watch.py` serves. Each watch keeps `start`, the
 next revision that it needs. When the stream fails, the client opens one to another member, and each
 watch registers again from its `start`. Some errors reach the reader instead: a compacted revision,
-a watch that the member refuses (Overloaded), and a refused caller.
+a watch that the member refuses (Overloaded) or ends for another reason (QueryFailed), and a refused
+caller.
 
 Example: a watch has received revision 40, and its keys then do not change for hours. Revision 41 is
 compacted meanwhile, so the watch could not resume there. Therefore the client sends a *progress
@@ -45,6 +46,7 @@ from raftify.errors import (
     PeerUnreachable,
     PermissionDenied,
     ProposalTooLarge,
+    QueryFailed,
     RaftifyError,
 )
 from raftify.raft.client import RaftServiceClient
@@ -243,7 +245,10 @@ class RemoteEvents:
                 _PROGRESS_INTERVAL, self._request_progress
             )
         elif watch and response.canceled:
-            watch.error = RevisionCompacted(response.compact_revision)
+            if response.compact_revision:
+                watch.error = RevisionCompacted(response.compact_revision)
+            else:
+                watch.error = QueryFailed(f"the member ended the watch: {response.cancel_reason}")
             self._remove(watch)
         elif watch:
             watch.is_created = True

@@ -10,7 +10,8 @@ member's side, and `change.py` decodes the records.
 Errors are handled in three ways:
 
 - After a temporary error, such as an unreachable or stopping member, a timeout or a missing leader,
-  the client tries again without a limit, with a growing delay.
+  the client tries again without a limit, with a growing delay. A member that lags causes such an
+  error, too; see `RaftServiceClient.check_streams`.
 - After ChangesLost or Overloaded, another member may have a longer history or fewer watches. So the
   client makes as many attempts in total as it has addresses, and 16 further ones if the first error
   was Overloaded. An attempt that fails with a temporary error now counts, too. If no attempt brings

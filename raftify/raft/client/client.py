@@ -30,6 +30,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from dataclasses import dataclass
 from typing import Final, Self, TypeVar, cast
 
 from raftify.concurrency.backoff import Backoff
@@ -79,6 +80,17 @@ T = TypeVar("T")
 #: Each stream keeps one call waiting, and a node accepts 400 such calls on a connection. Half of
 #: them stay free for the other calls of the client.
 MAX_STREAMS_PER_MEMBER: Final = 200
+
+
+@dataclass(slots=True, eq=False)
+class _OpenStream:
+    """One iteration of `RaftServiceClient.stream`."""
+
+    address: str
+    #: False while the program processes a message.
+    is_reading: bool = True
+    #: True after its member has failed `check_streams`.
+    is_behind: bool = False
 
 
 def create_client(
@@ -178,8 +190,8 @@ class RaftServiceClient(MembershipChanges):
         self._spread = SpreadReads(endpoints, source) if spread_reads else None
         #: The addresses at which a stream has failed. New streams avoid them until all have failed.
         self._failed_streams: set[str] = set()
-        #: The number of open streams at each address.
-        self._open_streams: Counter[str] = Counter()
+        #: The open streams, as an ordered set.
+        self._streams: dict[_OpenStream, None] = {}
 
     def __await__(self) -> Generator[object, None, Self]:
         return self.__aenter__().__await__()
@@ -286,7 +298,7 @@ class RaftServiceClient(MembershipChanges):
         if endpoints.leader is None:
             # The search finds the client's cluster and its members.
             await endpoints.find_leader(PROBE_TIMEOUT)
-        counts = self._open_streams
+        counts = Counter(stream.address for stream in self._streams)
         addresses = [a for a in endpoints.addresses() if counts[a] < MAX_STREAMS_PER_MEMBER]
         if not addresses:
             raise Overloaded(
@@ -297,12 +309,17 @@ class RaftServiceClient(MembershipChanges):
         if len(self._failed_streams) == len(addresses):
             self._failed_streams.clear()
         address = next(a for a in addresses if a not in self._failed_streams)
-        counts[address] += 1
+        stream = _OpenStream(address)
+        self._streams[stream] = None
         try:
             part = await endpoints.node(address).read_stream("", data, timeout=timeout)
             while part.stream_id:
                 if part.message is not None:
+                    stream.is_reading = False
                     yield part.message
+                    stream.is_reading = True
+                if stream.is_behind:
+                    raise PeerUnreachable(f"{address} is behind the leader")  # noqa: TRY301
                 node = endpoints.node(address)
                 part = await node.read_stream(part.stream_id, b"", timeout=timeout)
         except RaftifyError:
@@ -310,7 +327,43 @@ class RaftServiceClient(MembershipChanges):
             endpoints.forget_leader(address)
             raise
         finally:
-            counts[address] -= 1
+            del self._streams[stream]
+
+    async def check_streams(self, query: bytes) -> None:
+        """Check that the members which serve this client's streams have caught up with the leader.
+
+        Provisional: a minor release can change this method.
+
+        A member that lags sends old messages, or none, without an error. So each such member must
+        answer the linearizable `query` from its state within `Config.request_timeout`. Otherwise
+        its streams fail with PeerUnreachable at their next step, and new streams avoid it.
+
+        Raises:
+            RaftifyError: a member did not answer. The other members were checked, too.
+        """
+        endpoints = self._endpoints
+        endpoints.enter()
+        # A stream that has failed a check stays open while its iteration pauses. It must not fail
+        # the later checks.
+        streams = [each for each in self._streams if each.is_reading or not each.is_behind]
+
+        async def check(address: str) -> RaftifyError | None:
+            try:
+                await endpoints.node(address).query(
+                    query, timeout=self._attempt_timeout, local=True
+                )
+            except Overloaded as error:  # this says nothing about the member's state
+                return error
+            except RaftifyError as error:
+                for stream in streams:
+                    stream.is_behind |= stream.address == address
+                return error
+            return None
+
+        addresses = sorted({stream.address for stream in streams})
+        for failure in await asyncio.gather(*map(check, addresses)):
+            if failure is not None:
+                raise failure
 
     async def query(
         self, data: bytes, *, stale: bool = False, timeout: float | None = None
