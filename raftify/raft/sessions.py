@@ -97,7 +97,7 @@ LEADER_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 0, 0)
 #: Like `LEADER_HEADER`, for an entry that may use a part of the storage reserve.
 RESERVE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 1, 0)
 #: Begins an urgent entry. The leader replaces this stamp, so the mark is never in the log.
-URGENT_PREFIX: Final = STAMP.pack(SESSION_PREFIX, False, 1, 0, 0)
+URGENT_PREFIX: Final = STAMP.pack(SESSION_PREFIX, 0, 1, 0, 0)
 #: The size of the largest urgent entry. Proposals up to this size may also use the space that the
 #: leader keeps free in `max_uncommitted_size`.
 MAX_URGENT_BYTES: Final = 4096

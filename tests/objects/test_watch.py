@@ -251,6 +251,39 @@ async def test_a_watch_without_a_majority_shows_it_and_ends(
     await client.client.close()
 
 
+@pytest.mark.parametrize("fault", ["lags", "cut off"])
+@replicated(Bank)
+async def test_a_watch_is_not_connected_to_a_member_that_is_behind(
+    members: Members, fault: str
+) -> None:
+    leader, behind, other = await members.roles()
+    cluster = members.cluster
+    client = SimulatedClient(Bank, cluster)
+    watches = [await client.watch() for _ in range(2)]
+    client.client._failed_streams = {leader.address, other.address}
+    waiting, unread = (asyncio.ensure_future(anext(watch)) for watch in watches)
+    await deposit(members, leader, 1)
+    first, _ = await asyncio.gather(waiting, unread)
+    waiting = asyncio.ensure_future(anext(watches[0]))
+    assert {stream.address for stream in client.client._streams} == {behind.address}
+    if fault == "lags":
+        behind.stall(disk=False)
+    else:
+        for node in (leader, other):
+            cluster.network.cut(behind.name, node.name, both_ways=True)
+    await deposit(members, leader, 1)
+    await asyncio.sleep(10.1)
+    assert waiting.done() or not watches[0].is_connected
+    assert (await asyncio.wait_for(waiting, 10)).revision == first.revision + 1
+    await asyncio.sleep(10)
+    assert watches[0].is_connected  # although the unread watch is still on that member
+    assert (await asyncio.wait_for(anext(watches[1]), 10)).revision == first.revision + 1
+    behind.unstall()
+    for watch in watches:
+        await watch.aclose()
+    await client.client.close()
+
+
 @replicated(Hall)
 async def test_only_a_slow_watch_falls_out_of_the_history(
     members: Members, monkeypatch: pytest.MonkeyPatch

@@ -1,14 +1,14 @@
 """The gRPC service Watch of etcd.
 
 One stream carries many watches, which the client creates and cancels with requests. The number of
-watches is limited for each stream and for the node, and each caller has a share of the node's limit.
-A refused watch does not end its stream.
+watches is limited for each stream and for the node, and each caller has a share of the node's
+limit. A refused watch does not end its stream.
 
-Each watch has a task that takes events from the member's `WatchHub` (`store/watches.py`), applies the
-client's filters, and sends them. If the client does not read, these tasks wait. Their watches fall
-behind in the hub, and later read the history. A watch whose events were compacted is cancelled with
-`compact_revision`. A watch is also cancelled if a response would be too large for a message. With
-the option `fragment`, large responses are split instead.
+Each watch has a task that takes events from the member's `WatchHub` (`store/watches.py`), applies
+the client's filters, and sends them. If the client does not read, these tasks wait. Their watches
+fall behind in the hub, and later read the history. A watch whose events were compacted is cancelled
+with `compact_revision`. A watch is also cancelled if a response would be too large for a message.
+With the option `fragment`, large responses are split instead.
 
 After a lost connection, a client resumes each watch after the last revision that it has received.
 This can also be the revision of a *progress response*, which has no events. The client asks for one

@@ -319,7 +319,7 @@ class RaftServiceClient(MembershipChanges):
                     yield part.message
                     stream.is_reading = True
                 if stream.is_behind:
-                    raise PeerUnreachable(f"{address} is behind the leader")  # noqa: TRY301
+                    raise PeerUnreachable(f"{address} is behind the leader")
                 node = endpoints.node(address)
                 part = await node.read_stream(part.stream_id, b"", timeout=timeout)
         except RaftifyError:

@@ -180,14 +180,14 @@ class Config:
             loop for about 3 ms per MiB. See docs/operations/security.md.
         max_connections: maximum number of open connections, including those of peers. 0: derived
             from the limit of open files of the process.
-        max_client_calls: maximum number of concurrent calls and streams of one caller: a name in a
-            certificate, or without TLS a connection. All callers of a role together have fewer than
-            twice as many. Further calls fail with Overloaded. Calls of members are not limited, so
-            that clients cannot stop the replication. The streams and waiting locks of the etcd API
-            count separately, and can be 12 times as many.
+        max_client_calls: maximum number of concurrent calls and streams of one name in a
+            certificate. Each process has a share, and all callers of a role together have fewer
+            than twice as many. Further calls fail with Overloaded. Calls of members are not
+            limited, so that clients cannot stop the replication. The streams and waiting locks of
+            the etcd API count separately, and can be 12 times as many.
         max_client_bytes: maximum size of the requests and responses of clients that this node holds
             in memory. A value below four times `max_grpc_message_bytes` is raised to that. One
-            caller can use half of the limit, and its calls wait while it uses a quarter. See
+            process can use half of it at most, and its calls wait while it uses a quarter. See
             docs/operations/memory.md.
         spread_reads: if True, a client sends its linearizable reads to a random member instead of
             the leader. If that member is slow or fails, the leader answers.

@@ -424,8 +424,8 @@ async def test_unread_messages_have_a_limit(
     await node.raft.request(b"a" * 1000)
     assert (await waiting).message == b"A" * 1000
     await cluster.until(lambda: service.open_streams == 3)
-    for part in parts[:2]:
+    for part in parts[3:]:  # the streams that have been idle the longest are closed
         assert (await read(part.stream_id, b"", timeout=1)).message == b"A" * 1000
-    for part in parts[2:]:
+    for part in parts[:3]:
         with pytest.raises(RaftifyError, match="has closed the stream"):
             await read(part.stream_id, b"", timeout=1)

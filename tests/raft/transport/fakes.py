@@ -435,6 +435,12 @@ class Machines:
         await asyncio.gather(*(r.transport.stop(grace=0) for r in self._running))
 
 
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(PATIENCE):
+        while not condition():  # noqa: ASYNC110 - the budget has no event
+            await asyncio.sleep(0.005)
+
+
 def message(
     to: int, from_: int, index: int = 0, msg_type: MessageType = MessageType.APPEND
 ) -> Message:

@@ -1,4 +1,4 @@
-"""The limit for the bytes of clients' requests and responses. Each connection is a caller."""
+"""The limit for the bytes of clients' requests and responses. A raw connection is a caller."""
 
 from __future__ import annotations
 
@@ -22,6 +22,7 @@ import pytest
 from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
+from raftify.raft.transport.connection import channel
 from raftify.raft.transport.incoming import propose_server
 from raftify.raft.transport.incoming.budget import accounts, slices, sockets, watcher
 from raftify.raft.transport.incoming.services import GrpcMethod, GrpcRouter
@@ -29,7 +30,7 @@ from raftify.raft.transport.interface import RemoteNode, VerifiedCaller
 from raftify.raft.transport.outgoing.remote_node import RpcClient
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.testing.simulation.cluster import virtual_time
-from tests.raft.transport.fakes import PATIENCE, Machines, Running
+from tests.raft.transport.fakes import PATIENCE, Machines, Running, until
 from tests.support.attacks.raw_http2 import DATA, END_STREAM, RawConnection, frame
 
 pytestmark = pytest.mark.real
@@ -64,12 +65,6 @@ def held(one: Running) -> int:
 async def unary_query(remote: RemoteNode, data: bytes = b"") -> bytes:
     assert isinstance(remote, RpcClient)
     return await RpcClient.query(remote, data, timeout=PATIENCE)
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(PATIENCE):
-        while not condition():  # noqa: ASYNC110 - the budget has no event
-            await asyncio.sleep(0.005)
 
 
 async def test_unread_responses_stop_only_their_caller_and_are_freed(
@@ -182,8 +177,8 @@ async def test_a_flood_is_a_new_call_of_one_caller_in_every_few_iterations(
             counted.admit(VerifiedCaller(client_name=name), name)
         if due and due[0][0] <= loop.now:
             due.pop()[1]()
-        assert not counted.queue.is_flooded_by(other.account.slices)
-        if counted.queue.is_flooded_by(greedy.account.slices) != len(found) % 2:
+        assert not counted.queue.is_flooded_by(other.account.group.slices)
+        if counted.queue.is_flooded_by(greedy.account.group.slices) != len(found) % 2:
             found.append(loop.now)
     assert found == pytest.approx(changes, abs=0.03)
 
@@ -326,14 +321,18 @@ async def test_large_results_of_small_proposals_are_dropped(
     assert "max_client_bytes" in str(results[-1])
 
 
-async def test_proposals_count_after_the_end_of_their_stream(one: Running) -> None:
+async def test_proposals_count_after_the_end_of_their_stream(
+    one: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pending: list[asyncio.Future[bytes]] = []
     one.node.on_propose = lambda _, future: pending.append(future)
     for count in range(1, 9):
+        monkeypatch.setattr(channel, "_PROCESS_PREFIX", f"process{count}")
         remote = connect(one.address, CONFIG)
         remote.propose(bytes(MIB), timeout=PATIENCE).add_done_callback(asyncio.Future.exception)
         await until(lambda count=count: len(pending) == count)  # type: ignore[misc]
         await remote.close()
+    monkeypatch.setattr(channel, "_PROCESS_PREFIX", "last")
     remote = connect(one.address, CONFIG)
     with pytest.raises(Overloaded, match="max_client_bytes"):
         await remote.propose(bytes(MIB), timeout=PATIENCE)

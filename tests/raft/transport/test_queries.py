@@ -17,6 +17,7 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
+from raftify.raft.transport.connection import channel
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from tests.raft.transport.fakes import PATIENCE, Machines, Running
 
@@ -130,6 +131,7 @@ async def test_one_caller_cannot_take_all_places_for_reads(
         await queries.until_waiting(4)
         with pytest.raises(Overloaded, match="4 queries of this caller"):
             await greedy.query(b"", timeout=PATIENCE)
+        monkeypatch.setattr(channel, "_PROCESS_PREFIX", "other")  # `other` connects only now
         assert await other.query(b"a", timeout=PATIENCE) == b"a"
         queries.finish.set()
         await pending

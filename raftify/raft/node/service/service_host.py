@@ -29,8 +29,9 @@ Invariants:
   `Config.max_send_queue_bytes` bytes are pending, and with ProposalTooLarge above
   `Config.max_proposal_bytes`.
 - At most `Config.max_client_calls` streams are open. A further stream replaces the one that has
-  been idle the longest, or is refused if none is idle. While the unread messages of all idle streams
-  exceed 16 MiB, the streams that have been idle the longest lose their message and are closed.
+  been idle the longest, or is refused if none is idle. While the unread messages of all idle
+  streams exceed 16 MiB, the streams that have been idle the longest lose their message and are
+  closed.
 - A stream never skips a message. Each id is valid for one read, and the read of a closed stream
   fails. A read also fails if it has no message and this node has no leader.
 - An exception that a handler raises fails only its call. Unless it is a RaftifyError, the caller

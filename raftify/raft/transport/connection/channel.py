@@ -104,7 +104,7 @@ _NO_LIMIT: Final = (1 << 31) - 2
 #: Precedes the id of the calling process, at the end of the header "user-agent". gRPC sends this
 #: header with each call of a channel. A node gives each process a share of its limits.
 _PROCESS_MARK: Final = "raftify-process/"
-#: The first part of that id. The second part is the pid, because a forked process inherits this one.
+#: The first part of that id. The second part is the pid, because a fork copies this part.
 _PROCESS_PREFIX: Final = secrets.token_hex(8)
 #: A longer id is cut, because the caller chooses it, and the node stores it.
 _MAX_PROCESS_LENGTH: Final = 32

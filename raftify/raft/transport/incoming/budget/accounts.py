@@ -114,9 +114,9 @@ SMALL_BYTES: Final = 16 << 10
 _SMALL_LONG_BYTES: Final = 1 << 10
 #: Seconds after which a reservation ends, so that a slow call does not delay waiting calls longer.
 _RESERVATION_SECONDS: Final = 1.0
-#: Seconds for which a call of ReadStream still counts after its end. The next call of its connection
-#: takes its place without a check. A watch is a series of such calls, and must not be refused in the
-#: middle because other callers have arrived since its start.
+#: Seconds for which a call of ReadStream still counts after its end. The next call of its
+#: connection takes its place without a check. A watch is a series of such calls, and must not be
+#: refused in the middle because other callers have arrived since its start.
 _STREAM_PAUSE: Final = 2.0
 #: Seconds between two checks of the reservations and of the process's memory.
 _INTERVAL: Final = 0.1
