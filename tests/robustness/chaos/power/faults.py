@@ -68,6 +68,7 @@ async def during_writes(context: PowerContext, victims: list[Machine]) -> None:
         await context.write()
         await context.cluster.cut_power(victims, context.random.choice(_WRITING), loss=loss)
         await context.cluster.start_all(victims)
+        await context.check()
 
 
 async def during_start(context: PowerContext, victims: list[Machine]) -> None:
