@@ -353,6 +353,11 @@ def make_directories(path: Path) -> None:
         directory.mkdir(DIRECTORY_MODE, exist_ok=True)
     for directory in missing:
         sync_directory(directory.parent)
+    if not missing:
+        # An operator may have just created it, or a process that was killed before the sync. The
+        # parent can be unreadable or on a read-only file system, which must not prevent the start.
+        with contextlib.suppress(StorageError):
+            sync_directory(path.parent)
 
 
 def sync_directory(path: Path) -> None:

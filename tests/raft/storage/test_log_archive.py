@@ -57,6 +57,16 @@ def test_new_directories_are_synced(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     assert synced == [tmp_path / "new", tmp_path]
 
 
+def test_the_name_of_an_existing_directory_is_synced(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An operator has just created it, or a process that was killed before its sync."""
+    synced: list[Path] = []
+    monkeypatch.setattr(backend, "sync_directory", synced.append)
+    open_archive(tmp_path)
+    assert synced == [tmp_path.parent]
+
+
 def test_archived_entries_are_not_written_again(tmp_path: Path) -> None:
     """After a crash between archiving and compaction, the same entries are archived again."""
     open_archive(tmp_path).append(make_entries(2, 10))
