@@ -236,6 +236,9 @@ class Membership:
         blocked_names: names of the machines that must not join; see `Raft.block_machines`.
         restore_id: is new after each restore from a backup or a snapshot, and empty before the
             first. `recover` keeps it. So a program can notice that its data may be that of a drill.
+        random_uid: identifies the cluster in backups. It equals `cluster_uid`, except after
+            `Raft.initialize`, whose `cluster_uid` is the same for equal members. It is then empty
+            until the first member has added its random store id, and is a hash of that id.
     """
 
     index: int = 0
@@ -248,6 +251,7 @@ class Membership:
     feature_level: int = MIN_FEATURE_LEVEL
     blocked_names: tuple[str, ...] = ()
     restore_id: str = ""
+    random_uid: str = field(default="", compare=False)
 
     @classmethod
     def of(cls, peers: Mapping[int, Peer], *, index: int, cluster_uid: str = "") -> Membership:
@@ -366,8 +370,11 @@ class Membership:
         A store id is used only if the member has none yet. Ids of non-members are ignored.
         """
         peers = dict(self.peers)
+        random_uid = self.random_uid
         for peer in changed:
             if peer.node_id in peers:
+                if not random_uid and peer.store_id and not peers[peer.node_id].store_id:
+                    random_uid = sha256(f"cluster {peer.store_id}".encode()).hexdigest()[:32]
                 peers[peer.node_id] = replace(
                     peers[peer.node_id],
                     address=peer.address,
@@ -375,7 +382,7 @@ class Membership:
                     store_id=peers[peer.node_id].store_id or peer.store_id,
                     peer_address=peer.peer_address,
                 )
-        return replace(self, index=index, peers=peers)
+        return replace(self, index=index, peers=peers, random_uid=random_uid)
 
     def with_blocked(self, names: Iterable[str], *, unblock: bool, index: int) -> Membership:
         """Return the membership after the machines `names` were blocked or unblocked."""

@@ -23,8 +23,8 @@ Invariants:
 
 - No backup is replaced or deleted before the new one is synced and verified. Standard output or a
   pipe gets no byte before the verification.
-- A file is replaced only if it is empty or a backup. That backup must belong to the same cluster or
-  to a predecessor, and must not end at a higher index than the new one.
+- A file is replaced only if it is empty or a backup. That backup must belong to the same cluster,
+  and must not end at a higher index than the new one. The UID here is `BackupHeader.random_uid`.
 - A backup with `--stale` can lack acknowledged writes, so it replaces and deletes no backup.
 - `--keep` deletes only complete backups that have a generated name with the same UID, and never the
   backup that was just saved.
@@ -249,7 +249,7 @@ def _check_directory(path: Path) -> None:
 
 
 def _check_file(path: Path, *, stale: bool) -> None:
-    """Raise ConfigError before the download if no backup may replace the file `path`."""
+    """Raise ConfigError if no backup may replace the file `path`."""
     if path.is_dir():
         raise ConfigError(f"{path} is a directory: add a file name, or use --keep N")
     if not path.exists() or (path.is_file() and not path.lstat().st_size):
@@ -263,15 +263,18 @@ def _check_file(path: Path, *, stale: bool) -> None:
 def _check_replaces(new: BackupHeader, path: Path) -> None:
     """Raise ConfigError if `path` is a backup that may have data which the backup `new` lacks.
 
-    A cluster that was created empty by mistake must not replace the backup of the real cluster.
+    A cluster that was created empty by mistake must not replace the backup of the real cluster. A
+    recovered or restored cluster must not replace that of its predecessor: it may have started with
+    older data, whatever its index is now.
     """
     if (old := find_header(path)) is None:
         return
-    cluster = new.snapshot.membership
-    if old.snapshot.membership.cluster_uid not in (cluster.cluster_uid, *cluster.predecessor_uids):
-        raise ConfigError(f"{path} is a backup of another cluster: move it, or use another name")
-    # An equal UID is no proof of the same data: `initialize` with the same members creates the same
-    # UID again.
+    if old.random_uid != new.random_uid:
+        raise ConfigError(
+            f"{path} is a backup of another cluster, or from before a recovery or a restore: move "
+            "it, or use another name"
+        )
+    # With an equal UID, the disks of the cluster can have been reset to an earlier state.
     if old.last_index > new.last_index:
         raise ConfigError(
             f"{path} has entries up to index {old.last_index}, but the cluster only up to "
@@ -312,10 +315,11 @@ async def _save(arguments: argparse.Namespace) -> None:
         file.close()
         backup = read_backup(partial, progress.step("verifying"))
         # The UID comes from the network, and must not put `/` or a wildcard into the name.
-        uid = re.sub(r"\W", "_", backup.header.snapshot.membership.cluster_uid[:12])
+        uid = re.sub(r"\W", "_", backup.header.random_uid[:12])
         prefix = f"raftify-{uid}-"
         if is_series:
             path /= prefix + datetime.now(UTC).strftime(_NAME_FORMAT)
+        _check_file(path, stale=arguments.stale)  # it can have appeared during the download
         _check_replaces(backup.header, path)
         partial.replace(path)
         sync_directory(directory)
@@ -534,14 +538,14 @@ def _print_backup(result: str, path: Path, backup: VerifiedBackup, *, raw: bool)
     """Print the summary of a backup. The text for people begins with `result`."""
     header = backup.header
     created = datetime.fromtimestamp(header.time, UTC)
-    uid = header.snapshot.membership.cluster_uid
+    uid = header.random_uid
     values: dict[str, object] = {
         "path": str(path),
         "size_bytes": backup.size_bytes,
         "checksum": backup.checksum,
         "created": created.isoformat(),
         "cluster_id": header.cluster_id,
-        "cluster_uid": uid,
+        "cluster_uid": header.snapshot.membership.cluster_uid,
         "node_id": header.node_id,
         "term": header.term,
         "index": header.last_index,

@@ -309,6 +309,7 @@ def plan_recovery(
         feature_level=old.feature_level,
         blocked_names=old.blocked_names,
         restore_id=old.restore_id,
+        random_uid=cluster_uid,
     )
     descriptor = replace(decode_descriptor(state.snapshot), membership=membership)
     metadata = state.snapshot.metadata

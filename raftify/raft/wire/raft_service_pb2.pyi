@@ -134,7 +134,7 @@ class Reservation(_message.Message):
     def __init__(self, identity: _Optional[str] = ..., node_id: _Optional[int] = ...) -> None: ...
 
 class Membership(_message.Message):
-    __slots__ = ("index", "conf_state", "peers", "reservations", "max_id", "cluster_uid", "predecessor_uids", "feature_level", "blocked_names", "restore_id")
+    __slots__ = ("index", "conf_state", "peers", "reservations", "max_id", "cluster_uid", "predecessor_uids", "feature_level", "blocked_names", "restore_id", "random_uid")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     CONF_STATE_FIELD_NUMBER: _ClassVar[int]
     PEERS_FIELD_NUMBER: _ClassVar[int]
@@ -145,6 +145,7 @@ class Membership(_message.Message):
     FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     BLOCKED_NAMES_FIELD_NUMBER: _ClassVar[int]
     RESTORE_ID_FIELD_NUMBER: _ClassVar[int]
+    RANDOM_UID_FIELD_NUMBER: _ClassVar[int]
     index: int
     conf_state: _eraftpb_pb2.ConfState
     peers: _containers.RepeatedCompositeFieldContainer[Peer]
@@ -155,7 +156,8 @@ class Membership(_message.Message):
     feature_level: int
     blocked_names: _containers.RepeatedScalarFieldContainer[str]
     restore_id: str
-    def __init__(self, index: _Optional[int] = ..., conf_state: _Optional[_Union[_eraftpb_pb2.ConfState, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., reservations: _Optional[_Iterable[_Union[Reservation, _Mapping]]] = ..., max_id: _Optional[int] = ..., cluster_uid: _Optional[str] = ..., predecessor_uids: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., blocked_names: _Optional[_Iterable[str]] = ..., restore_id: _Optional[str] = ...) -> None: ...
+    random_uid: str
+    def __init__(self, index: _Optional[int] = ..., conf_state: _Optional[_Union[_eraftpb_pb2.ConfState, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., reservations: _Optional[_Iterable[_Union[Reservation, _Mapping]]] = ..., max_id: _Optional[int] = ..., cluster_uid: _Optional[str] = ..., predecessor_uids: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., blocked_names: _Optional[_Iterable[str]] = ..., restore_id: _Optional[str] = ..., random_uid: _Optional[str] = ...) -> None: ...
 
 class InternalCommand(_message.Message):
     __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "correct_state", "set_feature_level", "block_machines")

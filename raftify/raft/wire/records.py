@@ -289,6 +289,7 @@ def membership_to_wire(membership: Membership) -> pb.Membership:
         feature_level=membership.feature_level,
         blocked_names=membership.blocked_names,
         restore_id=membership.restore_id,
+        random_uid=membership.random_uid,
     )
 
 
@@ -304,6 +305,7 @@ def membership_from_wire(wire: pb.Membership) -> Membership:
         feature_level=wire.feature_level or MIN_FEATURE_LEVEL,
         blocked_names=tuple(wire.blocked_names),
         restore_id=wire.restore_id,
+        random_uid=wire.random_uid,
     )
 
 

@@ -118,6 +118,22 @@ def test_retention_deletes_only_its_own_files(tmp_path: Path, file: Path) -> Non
     assert kept not in (future, *created)
 
 
+def test_retention_keeps_the_backups_of_a_cluster_with_equal_members(tmp_path: Path) -> None:
+    files = [sample(random_uid="first"), sample(index=9, random_uid="second")]
+    for data in files:
+        assert backup([whole(data)], tmp_path, "--keep=1") == 0
+    assert {path.read_bytes() for path in tmp_path.iterdir()} == {*files}
+
+
+def test_a_file_that_appears_during_the_download_is_not_replaced(tmp_path: Path) -> None:
+    def responses() -> Any:
+        (tmp_path / "file").write_text("notes")
+        yield GOOD
+
+    assert backup(responses(), tmp_path / "file") == 2
+    assert (tmp_path / "file").read_text() == "notes"
+
+
 def test_uncommitted_entries_do_not_make_a_backup_the_newest(tmp_path: Path) -> None:
     stale = sample(index=20, term=2, stale_from=6)
     (tmp_path / "raftify-old-20000101T000000.000000Z.backup").write_bytes(stale)
@@ -183,8 +199,11 @@ def test_a_schedule_fails_if_its_output_is_closed(tmp_path: Path, capsys: Captur
 def test_a_file_is_not_replaced_by_less_data(file: Path) -> None:
     assert backup([whole(sample(index=5))], file, "--stale") == 2
     assert backup([whole(sample("reinstalled", index=9))], file) == 2
+    assert backup([whole(sample(index=9, random_uid="initialized again"))], file) == 2
+    # The restore may have used an older backup.
+    assert backup([whole(sample("restored", index=9, predecessor_uids=("old",)))], file) == 2
     assert ([*file.parent.iterdir()], file.read_bytes()) == ([file], sample())
-    assert backup([whole(sample("restored", predecessor_uids=("old",)))], file) == 0
+    assert backup([whole(sample(index=9))], file) == 0
     file.write_bytes(b"")  # as from mktemp
     assert backup([GOOD], file, "--stale") == 0
 

@@ -133,6 +133,7 @@ async def test_an_operator_handles_dead_letters_and_resumes_after_each_restore(
             await until(lambda: "jobs are paused" not in str(node.raft.metrics().problems), 20)
             jobs = (await cli.run_json("status", address))["jobs"]
             assert jobs == {"waiting": 1, "late": 0, "dead": 0, "is_paused": False}
+            backup.unlink()  # a restored cluster does not replace the backup of its predecessor
             await cli.run_json("backup", address, backup)
 
 

@@ -168,6 +168,11 @@ class BackupSource:
         context.background.add(asyncio.create_task(sending), "send a backup")
         return transfer.id
 
+    def _has_identity(self) -> bool:
+        """Return False in the moment after `initialize` in which `random_uid` is still to be set."""
+        membership = self._state.membership
+        return bool(membership.random_uid) or all(p.store_id for p in membership.peers.values())
+
     async def _catch_up(self, deadline: Deadline) -> None:
         """Wait until this node has applied all writes that were acknowledged before the call."""
         state, storage = self._state, self._storage
@@ -177,6 +182,9 @@ class BackupSource:
                 timeout=deadline.remaining(),
                 what="the backup",
                 repeatable=True,
+            )
+            await state.wait_until(
+                self._has_identity, timeout=deadline.remaining(), what="the id of the new cluster"
             )
             # The backup is the latest snapshot and the log up to `applied`. These must fit
             # together, which is not the case while a received snapshot is being installed.

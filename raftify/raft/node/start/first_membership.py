@@ -15,7 +15,9 @@ another UID.
 `initialize` is the manual way: a caller names the members, and one waiting voter starts its log
 with them. It uses neither store ids nor the feature level, so equal members lead to an equal UID.
 The call succeeds without an effect if the node's cluster has this UID, or the same ids and
-addresses. On a node of any other cluster, it is rejected.
+addresses. On a node of any other cluster, it is rejected. The UID cannot be random, because several
+nodes may call `initialize` at the same time, and others may be down. So the cluster gets its
+`Membership.random_uid` later, with the first store id that a member adds.
 """
 
 from __future__ import annotations
@@ -62,16 +64,18 @@ def first_membership(cluster_id: str, members: Iterable[Peer]) -> Membership:
     repeat the call after an upgrade.
     """
     peers = {peer.node_id: peer for peer in sorted(members, key=lambda peer: peer.node_id)}
+    is_random = any(peer.store_id for peer in peers.values())
     fields = [
         cluster_id,
-        MAX_FEATURE_LEVEL if any(peer.store_id for peer in peers.values()) else None,
+        MAX_FEATURE_LEVEL if is_random else None,
         *(
             (i, p.address, p.peer_address, p.name, p.store_id, p.initial_role, p.metadata.hex())
             for i, p in peers.items()
         ),
     ]
     cluster_uid = sha256(json.dumps(fields).encode()).hexdigest()[:32]
-    return Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
+    membership = Membership.of(peers, index=BOOTSTRAP_INDEX, cluster_uid=cluster_uid)
+    return replace(membership, random_uid=cluster_uid if is_random else "")
 
 
 def with_ids(nodes: Iterable[Peer], initial_peers: Peers | None) -> list[Peer]:

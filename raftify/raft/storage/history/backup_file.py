@@ -76,6 +76,12 @@ class BackupHeader:
     snapshot_term: int
     snapshot: SnapshotDescriptor
 
+    @property
+    def random_uid(self) -> str:
+        """The id that distinguishes the cluster from all others, also from one with equal members."""
+        membership = self.snapshot.membership
+        return membership.random_uid or membership.cluster_uid
+
     def encode(self) -> bytes:
         """Return the beginning of the file."""
         fields = {name: getattr(self, name) for name in self.__dataclass_fields__}

@@ -8,12 +8,14 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import ConfChangeRejected, OutcomeUnknown, RaftifyError, StoreIdMismatch
 from raftify.raft.peers import Membership, Peers
+from raftify.raft.storage.history.backup_file import find_header
 from raftify.raft.storage.log_state import bootstrap_state
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import membership, simulated, tally
@@ -176,3 +178,34 @@ async def test_a_wiped_member_cannot_initialize_the_cluster_again(
     for node in nodes[1:]:
         await node.raft.read_index()
         assert tally(node).order == ["a", "b"]
+
+
+@simulated(0, invariants=False)
+async def test_the_backups_of_a_cluster_that_is_created_again_have_another_id(
+    cluster: SimulatedCluster, tmp_path: Path
+) -> None:
+    async def id_in_backup(node: SimulatedNode) -> str:
+        chunk = await node.call(lambda _: node.runtime.api.backup("", timeout=20))
+        (tmp_path / "backup").write_bytes(chunk.data)
+        header = find_header(tmp_path / "backup")
+        assert header is not None
+        return header.random_uid
+
+    nodes, members = start_waiting(cluster, 1, 2, 3)
+    found = []
+    for _ in range(2):
+        await asyncio.gather(*(node.raft.initialize(members) for node in nodes))
+        ids = {*await asyncio.gather(*map(id_in_backup, nodes))}
+        await cluster.converge()
+        nodes[0].crash()
+        nodes[0].start(1)
+        assert ids == {await id_in_backup(nodes[0])}
+        found.append((membership(nodes[0]).cluster_uid, *ids))
+        for node in nodes:
+            node.crash()
+            node.wipe()
+        for node_id, node in enumerate(nodes, 1):
+            node.start(node_id)
+    (first_uid, first_id), (second_uid, second_id) = found
+    assert first_uid == second_uid
+    assert first_id != second_id
