@@ -449,7 +449,7 @@ class ClusterView:
     """The leader and the membership as the node `node_id` knows them.
 
     `leader_id` is 0 if that node knows no leader. `problems` are the problems that it reports, see
-    `Metrics.problems`.
+    `Metrics.problems`. `term` is its current term.
     """
 
     node_id: int
@@ -458,6 +458,7 @@ class ClusterView:
     leader_address: str
     membership: Membership
     problems: tuple[str, ...] = ()
+    term: int = 0
 
 
 @dataclass(frozen=True, slots=True)

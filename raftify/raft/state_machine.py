@@ -100,6 +100,8 @@ class AbstractStateMachine(ABC):
     Attributes:
         entry_index: the log index of the entry that `apply` receives, or of the state that
             `restore` receives. The node sets it before each of these calls, and before `digest`.
+        entry_term: the term of the entry that `apply` receives. It is equal on all members. After a
+            recovery or a restore, it exceeds all terms of the lost clusters.
         entry_time: the leader's wall clock when it appended the latest entry of a `Session`, in
             seconds since the Unix epoch. It is equal on all members and never goes back. Use it for
             timestamps only.
@@ -126,6 +128,7 @@ class AbstractStateMachine(ABC):
     """
 
     entry_index: int = 0
+    entry_term: int = 0
     entry_time: float = 0.0
     entry_elapsed: float = 0.0
     entry_recoveries: int = 0

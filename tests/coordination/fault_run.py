@@ -185,7 +185,7 @@ class FaultRun:
         self.world.heal()
         with closing(survivor.storage.open(self.world.config, self.world.logger)) as storage:
             assert isinstance(storage, RecordStorage)
-            storage.recover()
+            storage.recover(now=0)  # the real time would make each run different
         await self.members.restart(survivor)
         await self.start(survivor)
         for node in lost:

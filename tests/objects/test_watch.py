@@ -407,7 +407,7 @@ async def test_a_watch_does_not_continue_after_a_recovery(members: Members) -> N
     third.crash()
     storage = survivor.storage.open()
     assert isinstance(storage, RecordStorage)
-    storage.recover()
+    storage.recover(now=0)
     storage.close()
     await members.restart(survivor)
     node = members.callers[survivor]
@@ -441,3 +441,32 @@ async def test_watches_over_grpc(tmp_path: Path) -> None:
             await client.read(Bank.balance, "bob")
         with pytest.raises(TransportError, match="this client is closed"):
             await waiting
+
+
+@replicated(Bank, 1, invariants=False)
+async def test_a_client_follows_a_second_restore(members: Members) -> None:
+    """The second restore uses an older copy than the first one."""
+    (node,) = await members.roles()
+    client = SimulatedClient(Bank, members.cluster)
+    copies = []
+    for _ in range(2):
+        revision = await deposit(members, node)
+        await node.stop()
+        copies.append(node.storage.backup())
+        await members.restart(node)
+    for seconds, copy in enumerate(reversed(copies)):
+        watch = await client.watch()
+        await deposit(members, node)
+        await balances(watch, 1)
+        node.crash()
+        node.storage.restore(copy)
+        storage = node.storage.open()
+        assert isinstance(storage, RecordStorage)
+        storage.recover(now=1.8e9 + seconds)
+        storage.close()
+        await members.restart(node)
+        before, revision = revision, await deposit(members, node)
+        assert revision > before + 1
+        with pytest.raises(ChangesLost, match="recovered or restored"):
+            await balances(watch, 1)
+    await client.client.close()

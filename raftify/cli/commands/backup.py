@@ -160,12 +160,12 @@ def _add_restore(commands: Commands) -> None:
     )
     add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
     add(
-        "--earlier-restores",
+        "--after-term",
         type=log_index,
         default=0,
-        metavar="N",
-        help="how often the cluster was restored or recovered since this backup was made, so that "
-        "fencing tokens are not used twice (default: 0)",
+        metavar="TERM",
+        help="the highest term since this backup was made, which `check-restore` prints. With it, "
+        "no fencing token is used twice, also if a clock is wrong",
     )
 
 
@@ -512,7 +512,7 @@ def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             arguments.data_dir,
             address,
             open_storage=lambda directory: open_backend(arguments.backend, directory),
-            earlier_restores=arguments.earlier_restores,
+            after_term=arguments.after_term,
             on_progress=progress.step("restoring"),
         )
     (node_id,) = membership.peers

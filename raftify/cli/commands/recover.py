@@ -3,11 +3,11 @@
 Without a majority, a cluster can commit nothing, not even the removal of the lost members. So the
 command changes the log directory of one stopped node. `RecordStorage.recover` makes this node the
 only member of a new cluster with a new UID. All entries count as committed, and the term rises by
-10^9. This module opens the right log, shows it, and asks the operator to confirm.
+at least 10^9. This module opens the right log, shows it, and asks the operator to confirm.
 
 Example: the nodes 2 and 3 are lost. The log of node 1 ends at index 7 in term 3, and its commit
-index is 4. After `recover`, node 1 is the only voter, its commit index is 7, and its term is
-1,000,000,003. The entries 5 to 7 are kept, because the lost leader may have acknowledged them.
+index is 4. After `recover`, node 1 is the only voter, and its commit index is 7. The entries 5 to 7
+are kept, because the lost leader may have acknowledged them.
 
 The command also accepts a copied directory. If a node has already moved the copied log to `old-N`
 and has no entries since, the command shows that log, and moves it back after the confirmation.

@@ -14,10 +14,9 @@ Example: of the voters a to e, only a and b are left. The log of a ends at index
 that of b at index 5 in term 3. `survivor --lost c d e` prints b, which would also win an election
 (paper section 5.4.1). If `--lost` lacks e, the command fails, because e may have newer writes.
 
-`check-restore` compares the logs with a backup. It prints the value for `--earlier-restores` of
-`restore`, so that the new cluster repeats no term that was a fencing token. Each restore and each
-recovery raises the term by 10^9. If the backup has term 5 and a log has term 1,000,000,007, the
-value is 1. The file of `--history` has the terms of clusters whose logs no longer exist.
+`check-restore` compares the logs with a backup. It prints the highest term that it finds, for
+`--after-term` of `restore`. The new cluster then repeats no fencing token, also if a clock is
+wrong. The file of `--history` has the terms of clusters whose logs no longer exist.
 
 Invariants:
 
@@ -42,14 +41,14 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_address, add_command, log_index, open_poller
+from raftify.cli.options import Commands, add_address, add_command, open_poller
 from raftify.cli.output import ProgressReport, print_result, print_warning
 from raftify.cli.repair.directory import LoggedMember, LogSummary, voter_sets
 from raftify.errors import ConfigError, DeadlineExceeded, PeerUnreachable, RaftifyError, Rejected
 from raftify.errors.reasons import ErrorReason
 from raftify.raft.peers import Membership, fingerprint
 from raftify.raft.storage.history.backup_file import VerifiedBackup, read_backup
-from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
+from raftify.raft.storage.log_state import MAX_RECOVERED_TERM
 from raftify.raft.wire.report import NodeReport
 
 #: The summary of each machine's log, by the name of the machine.
@@ -69,7 +68,7 @@ def add_new_cluster_checks(commands: Commands) -> None:
     restore = add_command(
         commands,
         "check-restore",
-        "check that a backup can replace the cluster, and print --earlier-restores",
+        "check that a backup can replace the cluster, and print --after-term",
         _check_restore,
         details="It fails if the cluster may have a leader, or if a log is newer than the backup.",
     )
@@ -84,7 +83,6 @@ def add_new_cluster_checks(commands: Commands) -> None:
         metavar="FILE",
         help="a line of `recover --last-entry --json` for each earlier restore and recovery",
     )
-    add("--at-least", type=log_index, default=0, metavar="N", help="if the history is incomplete")
     add("--force", action="store_true", help="also replace a working cluster or newer logs")
 
 
@@ -290,7 +288,7 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 
 def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
-    """Check that a restore discards no data, and print the value for `--earlier-restores`."""
+    """Check that a restore discards no data, and print the value for `--after-term`."""
     logs = _read_logs(arguments.logs)
     history = _read_history(arguments.history)
     with ProgressReport() as progress:
@@ -318,13 +316,9 @@ def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         print_warning(text)
     terms = [report.term for report in answers.reports]
     terms += [term for log in (*logs.values(), *history) for term in (log.term, log.node_term)]
-    # Only an attack leads to a term above the limit. It is ignored, because `restore` refuses a
-    # value of --earlier-restores that would exceed the limit.
+    # Only an attack leads to a term above the limit. It is ignored, because `restore` refuses it.
     highest = max((term for term in terms if term <= MAX_RECOVERED_TERM), default=0)
-    # Elections alone do not reach the next step, so the steps count restores and recoveries.
-    found = highest // RECOVERY_TERM_STEP - header.term // RECOVERY_TERM_STEP
-    count = max(found, arguments.at_least)
-    print_result({"earlier_restores": count}, str(count), raw=arguments.raw)
+    print_result({"after_term": highest}, str(highest), raw=arguments.raw)
 
 
 def _check_nothing_is_newer(
@@ -378,8 +372,8 @@ def _read_history(path: Path) -> list[LogSummary]:
     """
     if not path.exists():
         raise Rejected(
-            f"{path} is missing, so the earlier restores are unknown: create it empty, and pass "
-            "the number of restores and recoveries since the backup as --at-least"
+            f"{path} is missing, so the earlier restores are unknown: check the clock of the "
+            "machine that runs `restore`, and create the file empty"
         )
     return [LogSummary.decode(line, path) for line in path.read_bytes().splitlines()]
 

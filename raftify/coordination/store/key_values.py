@@ -21,9 +21,9 @@ A large read must not delay the commands. So a `select_*` method only copies ref
 keys and events. It returns a generator (`Steps`), which builds the result while the store changes.
 `range` and `read_txn` run at once, and limit their result to 7 MiB.
 
-After a recovery of the cluster, the revision jumps by 10**9 and the history is dropped, so that no
-revision is used twice. The store also keeps a checksum for `digest`, its limits, and the addresses
-of the JSON gateways. `state.py` adds the commands of locks, maps and queues.
+After a recovery of the cluster, the revision jumps by at least 10**9 and the history is dropped, so
+that no revision is used twice. The store also keeps a checksum for `digest`, its limits, and the
+addresses of the JSON gateways. `state.py` adds the commands of locks, maps and queues.
 
 Invariants:
 
@@ -126,6 +126,8 @@ MAX_TTL: Final = 9e9
 #: The revision increases by this number after each recovery. The lost members may have given higher
 #: revisions to clients, and a fencing token must not be used twice.
 _RECOVERY_STEP: Final = 10**9
+#: Only an attack leads to a higher term. It must not become a revision, which has 63 bits.
+_MAX_TERM: Final = 1 << 53
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "==": operator.eq,
@@ -147,6 +149,16 @@ class EntryClock(NamedTuple):
     time: float = 0.0
     elapsed: float = 0.0
     recoveries: int = 0
+    term: int = 0
+
+
+def _revision_after_recovery(revision: int, term: int) -> int:
+    """Return a revision above those of all lost clusters. `term` is one of the new cluster.
+
+    The same data can have been restored before. Only the term also exceeds the revisions of such a
+    cluster, because each recovery raises it to the time in microseconds.
+    """
+    return max(revision + _RECOVERY_STEP, min(term, _MAX_TERM))
 
 
 @dataclass
@@ -483,7 +495,7 @@ class KeyValueStore:
         store reaches the returned revision only in `_record`, so a write without events uses none.
         """
         if (recoveries := self.clock.recoveries) > self.recoveries:
-            self.revision += (recoveries - self.recoveries) * _RECOVERY_STEP
+            self.revision = _revision_after_recovery(self.revision, self.clock.term)
             self.recoveries = recoveries
             # Clients may have seen events that the recovery has lost. Their watches must not
             # resume, so all earlier revisions count as compacted.
@@ -626,7 +638,9 @@ class KeyValueStore:
 
         It has 62 bits, so it is below the ids that `Coordination` gives to its own leases.
         """
-        seeds = (msgpack.encode((self.clock, attempt)) for attempt in itertools.count())
+        # The term is omitted, because `recover` changes the terms of entries after an attack.
+        clock = self.clock[:-1]
+        seeds = (msgpack.encode((clock, attempt)) for attempt in itertools.count())
         ids = (int.from_bytes(blake2b(seed, digest_size=8).digest()) >> 2 for seed in seeds)
         return next(lease_id for lease_id in ids if lease_id and lease_id not in self.leases)
 

@@ -173,7 +173,11 @@ class CoordinationMachine(StreamingStateMachine):
     def _with_clock(self) -> Coordination:
         """Give the store the index and the time of the latest entry, and return the store."""
         self.state.clock = EntryClock(
-            self.entry_index, self.entry_time, self.entry_elapsed, self.entry_recoveries
+            self.entry_index,
+            self.entry_time,
+            self.entry_elapsed,
+            self.entry_recoveries,
+            self.entry_term,
         )
         return self.state
 

@@ -251,7 +251,8 @@ class Coordination(KeyValueStore):
 
     def _grant_own(self, ttl: float, request: bytes = b"") -> int:
         """Create a lease for the key that the next revision writes, and return its id."""
-        lease_id = _LEASE_IDS[self._next_revision()]
+        # After a recovery, the revision is larger than the range.
+        lease_id = _LEASE_IDS[self._next_revision() % len(_LEASE_IDS)]
         # A client of etcd can choose any id, so this one can be in use. With 0, `_grant` finds
         # another.
         return self._grant(ttl, 0 if lease_id in self.leases else lease_id, request).id

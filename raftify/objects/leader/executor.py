@@ -86,9 +86,11 @@ _STEP_SECONDS: Final = 0.01
 #: The maximum size of an entry: a batch that is almost full, a last transaction of the full size,
 #: and room for the sessions.
 MAX_ENTRY_BYTES: Final = 2 * _BATCH_BYTES + MAX_TRANSACTION_BYTES
-#: Each recovery adds this to the revision. A recovery can lose transactions, and their revisions
-#: must not be used again, because programs use them as fencing tokens.
+#: Each recovery adds at least this to the revision. A recovery can lose transactions, and their
+#: revisions must not be used again, because programs use them as fencing tokens.
 RECOVERY_STEP: Final = 10**9
+#: Only an attack leads to a higher term. It must not become a revision, which could overflow.
+_MAX_TERM: Final = 1 << 53
 #: The value of `Executor.position` while no command runs.
 IDLE: Final = -1
 
@@ -122,13 +124,8 @@ class ExecutorJob(Struct, array_like=True):
         elapsed_offset: is added to `Request.monotonic` to get the elapsed time of the cluster.
         is_reset: each earlier entry is applied or will never be, so the overlay is emptied.
         available_bytes: the bytes that the quota admits for transactions that enlarge the data.
-        recoveries: `entry_recoveries` of the state machine. It prevents the reuse of revisions if
-            a backup is restored more than once. The start entry adds `RECOVERY_STEP` to the
-            revision for each recovery that the store has not counted yet.
-            Example: a backup of cluster A is restored as cluster B. B is lost, and the same backup
-            is restored as cluster C. The store has the uid of A, so the executor sees only one
-            recovery, and C would repeat the revisions of B. But this number becomes 2 when the
-            first entry of C is applied. The pipeline then requests another start entry.
+        recoveries: `entry_recoveries` of the state machine. It shows a restore also if the store
+            has no UID, because the backup is older than the first start entry.
         restore_id: `Membership.restore_id`. A new value pauses the timers and effects.
         file: the member's file of records. Only a child process needs it.
     """
@@ -282,7 +279,12 @@ class Executor:
         is_recovered = head.cluster_uid not in ("", job.cluster_uid)
         transactions = []
         recoveries = max(head.recoveries + is_recovered, job.recoveries)
-        revision = head.revision + (recoveries - head.recoveries) * RECOVERY_STEP
+        revision = head.revision
+        if recoveries > head.recoveries:
+            # The same data can have been restored before. Only the term also exceeds the revisions
+            # of such a cluster, because each recovery raises it to the time in microseconds.
+            term, _ = job.id
+            revision = max(revision + RECOVERY_STEP, min(term, _MAX_TERM))
         try:
             shape = shape_changes(self._definition, view)
         except MalformedMessage as error:

@@ -108,9 +108,9 @@ class Head(Struct, array_like=True, frozen=True):
         elapsed: the seconds that leaders have measured.
         cluster_uid: of the cluster that has written the entry. After a recovery or a restore, it
             differs from that of the running cluster until the leader's first entry.
-        recoveries: the number of recoveries and restores that the store has counted. Each adds
-            `RECOVERY_STEP` (10**9) to `revision`, so that the revisions of lost transactions are
-            not used again.
+        recoveries: the number of recoveries and restores that the store has counted. When it
+            grows, `revision` jumps by at least `RECOVERY_STEP` (10**9), so that the revisions of
+            lost transactions are not used again.
     """
 
     id: EntryId = (0, 0)

@@ -28,8 +28,9 @@ Invariants:
 
 - The client belongs to the cluster of the first member that answers with the wanted `cluster_id`,
   if one was given. It sends the name and the unique id of this cluster with each later call, and
-  nodes of other clusters reject the call. It changes only to a cluster that was recovered from its
-  own, if a search finds no leader in its own.
+  nodes of other clusters reject the call. It changes only to a *successor* that has a leader, if a
+  search finds no leader in its own cluster. A successor was recovered or restored from the client's
+  cluster, or from a common ancestor and with a higher term.
 - The connection to a silent leader is not closed because of its silence alone. Another leader must
   have a quorum.
 - The searches have at most two pending questions for each address, so they do not flood a node.
@@ -131,7 +132,9 @@ class EndpointTracker:
         self._connect = connect
         self._cluster_id = cluster_id
         self._cluster_uid = ""
-        #: The view of a node whose cluster `raftify-cli recover` created from the client's cluster.
+        #: The highest term that a node of the client's cluster has reported.
+        self._term = 0
+        #: The view of a node of a successor; see `_is_successor`.
         self._successor: ClusterView | None = None
         self._membership = Membership()
         #: The connections by address. A follower forwards calls only on those in `_relays`.
@@ -344,22 +347,36 @@ class EndpointTracker:
         """Return why the node of `view` does not belong to the client's cluster, or "".
 
         If the client has no cluster yet, this call binds it to the cluster of `view`. If that
-        cluster was recovered from the client's cluster, the view is kept for `_follow_recovery`.
+        cluster is a successor of the client's cluster, the view is kept for `_follow_recovery`.
         """
         name, uid = view.cluster_id, view.membership.cluster_uid
         if self._cluster_id and name and name != self._cluster_id:
             return f"a node of cluster {name!r}, not cluster {self._cluster_id!r}"
         if self._cluster_uid and uid and uid != self._cluster_uid:
-            is_preferred = self._successor is None or view.leader_id
-            if is_preferred and self._cluster_uid in view.membership.predecessor_uids:
-                self._successor = view
+            if self._is_successor(view):
+                found = filter(None, (view, self._successor))
+                self._successor = max(found, key=lambda each: (each.leader_id != 0, each.term))
             return (
                 f"a node of another cluster with the same name {name!r}: its unique id is {uid}, "
                 f"this client uses the cluster {self._cluster_uid}"
             )
         if (name and not self._cluster_id) or (uid and not self._cluster_uid):
             self._bind(self._cluster_id or name, uid)
+        self._term = max(self._term, view.term)
         return ""
+
+    def _is_successor(self, view: ClusterView) -> bool:
+        """Return True if the other cluster of `view` has replaced the client's cluster.
+
+        Example: a backup of A is restored as B, and the client follows. The backup was wrong, so
+        another one is restored as C. C knows nothing of B, but has the ancestor A and a later term.
+        A client of C does not go back to A or B.
+        """
+        ancestors = view.membership.predecessor_uids
+        if self._cluster_uid in ancestors:
+            return True  # the term can be lower, because `recover` removes that of an attack
+        is_related = not set(ancestors).isdisjoint(self._membership.predecessor_uids)
+        return is_related and view.term > self._term
 
     def _bind(self, cluster_id: str, cluster_uid: str) -> None:
         """Make all present and later connections send this name and unique id with each call."""
@@ -369,7 +386,7 @@ class EndpointTracker:
                 node.bind(cluster_id, cluster_uid, forward=nodes is self._relays)
 
     def _follow_recovery(self) -> None:
-        """Change to the cluster that was recovered from the client's cluster.
+        """Change to the successor of the client's cluster.
 
         The client asks only addresses that it uses already. At another address there could be a
         copy, which an operator started for a test. The client also waits until the new cluster has
@@ -379,6 +396,7 @@ class EndpointTracker:
             membership = self._successor.membership
             self._bind(self._cluster_id, membership.cluster_uid)
             self._membership = membership
+            self._term = self._successor.term
             self._successor = None
             self._answers.clear()
 

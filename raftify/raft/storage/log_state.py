@@ -61,13 +61,13 @@ from raftify.raft.wire.records import SnapshotDescriptor
 #: Index and term of the snapshot with which all initial members of a cluster start.
 BOOTSTRAP_INDEX: Final = 1
 BOOTSTRAP_TERM: Final = 1
-#: `raftify-cli recover` increases the term by this number. The lost nodes can have reached later
-#: terms than the surviving node, and programs can have used those terms as fencing tokens. The
-#: terms of the recovered cluster must be higher than all of them.
+#: `raftify-cli recover` increases the term by at least this number. The lost nodes can have reached
+#: later terms than the surviving node, and programs can have used those terms as fencing tokens.
+#: The terms of the recovered cluster must be higher than all of them.
 RECOVERY_TERM_STEP: Final = 10**9
-#: Highest term that is kept by `raftify-cli recover`. Elections and a few recoveries do not reach
-#: it, so a higher term comes from an attack.
-MAX_RECOVERED_TERM: Final = 1 << 36
+#: Highest term that is kept by `raftify-cli recover`. Elections and recoveries do not reach it
+#: before the year 2112, so a higher term comes from an attack. A float holds such numbers exactly.
+MAX_RECOVERED_TERM: Final = 1 << 52
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,13 +276,22 @@ def recovered_peer(membership: Membership, identity: StoreIdentity, address: str
 
 
 def plan_recovery(
-    state: LogState, own: Peer, cluster_uid: str, last_term: int, entries: Sequence[Entry]
+    state: LogState,
+    own: Peer,
+    cluster_uid: str,
+    last_term: int,
+    entries: Sequence[Entry],
+    *,
+    now: float,
 ) -> LogChange:
     """Return the change after which `own` is the only member of a new cluster with the whole log.
 
     All entries count as committed. The new membership has the index of the last entry, so earlier
     membership changes in the log have no effect when the node replays them. The term increases by
-    `RECOVERY_TERM_STEP`.
+    `RECOVERY_TERM_STEP`, and is at least the time in microseconds. The step needs no clock. The
+    time orders the clusters that are created from the same old data, which have no other record of
+    each other. A cluster has less than one election and one write in a microsecond, so the new term
+    also exceeds the terms and the revisions that those clusters have reached.
 
     A term above `MAX_RECOVERED_TERM` comes from an attack, and is not kept. The step is then added
     to the term of the last entry instead. The terms of the entries and of the snapshot are first
@@ -294,11 +303,13 @@ def plan_recovery(
         cluster_uid: unique id of the new cluster.
         last_term: the term of the last entry.
         entries: all entries with a term above `MAX_RECOVERED_TERM`.
+        now: seconds since the Unix epoch.
     """
     old = state.membership
     term = state.hard_state.term
     if term > MAX_RECOVERED_TERM:
         term = min(last_term, MAX_RECOVERED_TERM)
+    term = max(term + RECOVERY_TERM_STEP, min(int(now * 1e6), MAX_RECOVERED_TERM))
     membership = Membership(
         index=state.last_index,
         conf_state=ConfState(voters=(own.node_id,)),
@@ -316,7 +327,7 @@ def plan_recovery(
     recovered = replace(
         state,
         compacted_term=min(state.compacted_term, MAX_RECOVERED_TERM),
-        hard_state=HardState(term + RECOVERY_TERM_STEP, INVALID_ID, state.last_index),
+        hard_state=HardState(term, INVALID_ID, state.last_index),
         membership=membership,
         snapshot=Snapshot(
             descriptor.encode(),

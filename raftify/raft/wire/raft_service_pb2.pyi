@@ -450,20 +450,22 @@ class ChangeConfigResponse(_message.Message):
     def __init__(self, membership: _Optional[_Union[Membership, _Mapping]] = ...) -> None: ...
 
 class GetPeersResponse(_message.Message):
-    __slots__ = ("node_id", "cluster_id", "leader_id", "leader_address", "membership", "problems")
+    __slots__ = ("node_id", "cluster_id", "leader_id", "leader_address", "membership", "problems", "term")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MEMBERSHIP_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     cluster_id: str
     leader_id: int
     leader_address: str
     membership: Membership
     problems: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, node_id: _Optional[int] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ...) -> None: ...
+    term: int
+    def __init__(self, node_id: _Optional[int] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., term: _Optional[int] = ...) -> None: ...
 
 class DiscoverRequest(_message.Message):
     __slots__ = ("address", "cluster_uid", "store_id")

@@ -29,6 +29,7 @@ from raftify.raft.peers import Address, ReservedId
 from raftify.raft.state_machine import Machine_co
 from raftify.testing.simulation.disk.disk import DiskContent, SimulatedDisk
 from raftify.testing.simulation.instrumentation import (
+    WALL_CLOCK_START,
     InstrumentedNode,
     Latency,
     SimulatedWorker,
@@ -259,6 +260,7 @@ class SimulatedNode(Generic[Machine_co]):
             config=config,
             logger=cluster.logger,
             make_store_id=lambda: f"{random.getrandbits(128):032x}",
+            wall_clock=lambda: WALL_CLOCK_START + cluster.loop.time(),
         )
         if node_id == INVALID_ID:
             identity = store.identity()

@@ -122,13 +122,13 @@ def test_the_history_is_bounded_and_a_missing_part_is_reported() -> None:
 @pytest.mark.long
 async def test_each_recovery_raises_the_revisions(tmp_path: Path) -> None:
     address = free_address()
+    revisions = []
     for count in range(3):
         async with EmbeddedMember(
             address=address, cluster=[address], data_dir=tmp_path
         ).open() as node:
-            assert (
-                await node.call(KeyValueStore.put, Put(b"a"))
-            ).revision == count * 10**9 + count + 2
+            revisions.append((await node.call(KeyValueStore.put, Put(b"a"))).revision)
+            assert not count or revisions[-1] > revisions[-2] + 10**9
             if count:
                 await node.raft.make_snapshot()
         async with program("-m", "raftify.cli.main", "recover", str(tmp_path), "--yes") as recover:

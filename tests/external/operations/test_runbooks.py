@@ -105,10 +105,9 @@ class Cluster:
         status = json.loads(self.shell("raftify-cli status --voters 5 --timeout 10 --json"))
         return {member["name"]: member["node_id"] for member in status["members"]}
 
-    def recoveries(self) -> int:
-        """Return the number of restores and recoveries that the term shows."""
+    def term(self) -> int:
         status = json.loads(self.shell("raftify-cli status --timeout 10 --json"))
-        return int(status["members"][0]["term"]) // 10**9
+        return int(status["members"][0]["term"])
 
     def lose_disks(self, *nodes: str) -> None:
         for node in nodes:
@@ -266,7 +265,7 @@ def test_lost_majority(cluster: Cluster) -> None:
         cluster.shell(script("Dead disk", NODE="node4"))
     assert cluster.voters()["node1"] == before["node1"]
     recorded = json.loads(cluster.shell("tail -1 restores.txt"))
-    assert recorded["node_term"] // 10**9 == cluster.recoveries() > 0
+    assert cluster.term() > recorded["node_term"] > 10**9
 
 
 def test_upgrade(cluster: Cluster) -> None:
@@ -314,14 +313,14 @@ def test_restore_a_backup(cluster: Cluster) -> None:
 
 
 def test_a_second_restore_repeats_no_term(cluster: Cluster) -> None:
-    before = cluster.recoveries()
-    cluster.shell("raftify-cli backup monday.backup")
-    for count in (1, 2):
+    cluster.shell("rm -f monday.backup; raftify-cli backup monday.backup")
+    for _ in range(2):
+        before = cluster.term()
         cluster.shell(": > restores.txt")  # only the machines have the term
         cluster.runs(script("Restore a backup").replace("--history", "--force --history"))
         cluster.runs(script(_START_RESTORED))
         cluster.shell(_AFTER_RESTORE)
-        assert cluster.recoveries() == before + count
+        assert cluster.term() > before + 10**9
 
 
 def test_move_to_new_machines(cluster: Cluster) -> None:

@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 
 from raftify import State, command
-from raftify.core.types import Entry
 from raftify.errors import (
     ChangesLost,
     CommandFailed,
@@ -27,8 +26,6 @@ from raftify.errors import (
 from raftify.objects.leader.executor import RECOVERY_STEP, Batch, Executor, ExecutorJob
 from raftify.objects.leader.pipeline import DEFAULT_TIME_LIMIT, WARNING_SECONDS
 from raftify.objects.leader.sessions import Sessions
-from raftify.raft.node.loop.clock import clock_entry_of
-from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation.instrumentation import SimulatedWorker
 from tests.objects.leader.ledger import (
@@ -51,10 +48,10 @@ async def first_change(node: Any, *, after: int) -> None:
     await asyncio.wait_for(anext(await node.watch(after=after)), 10)
 
 
-@pytest.mark.parametrize("earlier_restores", [0, 2])
+@pytest.mark.parametrize("now", [0.0, 1.8e9])
 @replicated(Ledger, 1, invariants=False)
 async def test_a_recovery_skips_the_revisions_of_the_lost_clusters(
-    members: Members, earlier_restores: int
+    members: Members, now: float
 ) -> None:
     (node,) = await members.roles()
     for _ in range(2):
@@ -62,14 +59,10 @@ async def test_a_recovery_skips_the_revisions_of_the_lost_clusters(
         node.crash()
         with closing(node.storage.open()) as storage:
             assert isinstance(storage, RecordStorage)
-            for lost in range(earlier_restores):  # like `restore --earlier-restores`
-                index, data = storage.last_index(), clock_entry_of(str(lost))
-                entry = Entry(term=storage.term(index), index=index + 1, data=data)
-                storage.write(WriteBatch(entries=[entry]))
-            storage.recover()
+            storage.recover(now=now)
         await members.restart(node)
         after = await members.call(node, Ledger.revision)
-        assert after == before + 1 + (1 + earlier_restores) * RECOVERY_STEP
+        assert after == max(before + RECOVERY_STEP, node.runtime.state.term) + 1
         with pytest.raises(ChangesLost):  # also for a revision of the last lost cluster
             await members.callers[node].run(partial(first_change, after=after - RECOVERY_STEP))
         await members.restart(node)

@@ -86,11 +86,11 @@ async def test_the_node_rejects_a_client_of_another_cluster(a: SimulatedCluster[
     await stop_all(b)
 
 
-def recover(node: SimulatedNode) -> None:
+def recover(node: SimulatedNode, now: float = 0.0) -> None:
     """Run `raftify-cli recover` on the disk of a stopped node."""
     storage = node.storage.open()
     assert isinstance(storage, RecordStorage)
-    storage.recover()
+    storage.recover(now=now)
     storage.close()
 
 
@@ -127,6 +127,35 @@ async def test_a_client_stays_in_its_cluster_if_the_recovery_was_a_mistake(
         for node in others:
             cluster.network.reconnect("client", node.name)
         assert await client.propose(b"acknowledged", timeout=30) == b"acknowledged:2"
+
+
+@simulated(1, invariants=False)
+async def test_a_client_follows_a_second_restore_but_does_not_go_back(
+    cluster: SimulatedCluster[Tally],
+) -> None:
+    node = cluster.nodes[1]
+
+    async def restore(now: float) -> None:
+        node.crash()
+        node.storage.restore(copy)
+        recover(node, now)
+        node.start()
+        await cluster.leader()
+
+    async with cluster.client(timeout=60) as client:
+        await client.propose(b"a")
+        await node.stop()
+        copy = node.storage.backup()
+        node.start()
+        session = client.session()
+        for now in (1.8e9, 1.8e9 + 1):
+            await restore(now)
+            # The session of the lost cluster is replaced, and gets none of its results.
+            assert await session.propose(b"a") == b"a:2"
+            assert await session.propose(b"a") == b"a:3"
+        await restore(1.8e9)
+        with pytest.raises(PeerRejected, match="another cluster"):
+            await client.propose(b"a")
 
 
 @simulated(invariants=False)

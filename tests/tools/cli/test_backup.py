@@ -18,6 +18,7 @@ import pytest
 from raftify.cli.commands.backup import _delete_old
 from raftify.cli.main import main
 from raftify.cli.output import ProgressReport
+from raftify.cli.repair.directory import LogSummary
 from raftify.errors import (
     Compacted,
     ConfigError,
@@ -286,9 +287,22 @@ def test_a_repeated_restore_keeps_data_that_was_moved_back(file: Path) -> None:
     assert (directory / "log.mdb").read_text() == "the only log"
 
 
+@pytest.mark.parametrize("clock", [0.0, 2e9])
+def test_a_later_restore_has_a_higher_term(file: Path, clock: float) -> None:
+    def term_of_restore(name: str, now: float, *options: str) -> int:
+        with patch("time.time", return_value=now):
+            assert restore(file, file.parent / name, *options) == 0
+        return LogSummary.of(file.parent / name).node_term
+
+    first = term_of_restore("first", 1.8e9)
+    assert term_of_restore("second", 1.8e9 + 1) == first + 10**6
+    assert term_of_restore("third", clock) > 10**9
+    assert term_of_restore("fourth", clock, f"--after-term={first}") >= first + 10**9
+
+
 def test_invalid_arguments(tmp_path: Path, file: Path) -> None:
     assert restore(file, tmp_path) == 2
-    assert restore(file, tmp_path / "data", "--earlier-restores=69") == 2
+    assert restore(file, tmp_path / "data", f"--after-term={2**52 + 1}") == 2
     assert restore(file, tmp_path / "data", "--address=0.0.0.0:7171") == 2
     file.write_text("notes")
     for options in ([], ["--keep=0"], ["--keep=1", "--stale"]):

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import shutil
+import time
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from dataclasses import replace
@@ -42,6 +43,13 @@ Capture = pytest.CaptureFixture[str]
 def _no_member_runs() -> Iterator[None]:
     """The logs have fixed ports, which other programs can use. See also `test_repair.py`."""
     with patch("raftify.cli.commands.recover.check_members"):
+        yield
+
+
+@pytest.fixture(autouse=True)
+def _the_clock_is_not_set() -> Iterator[None]:
+    """The term must rise without a clock, too. `test_backup.py` tests the effect of the time."""
+    with patch("raftify.raft.storage.records.store.time", Mock(wraps=time, time=lambda: 0.0)):
         yield
 
 

@@ -299,7 +299,7 @@ def test_a_restore_needs_force_if_it_may_discard_writes(
     code, output = run(command, nodes, **logs)
     assert (code, message in output) == (1, True)
     code, output = run(f"{command} --force", nodes, **logs)
-    assert (code, output[:10], message in output) == (0, "0\nwarning:", True)
+    assert (code, output.split()[1], message in output) == (0, "warning:", True)
 
 
 @pytest.mark.parametrize(
@@ -353,7 +353,7 @@ def test_a_longer_backup_lacks_the_entries_of_a_later_term(run: Run) -> None:
     code, output = run(RESTORE, {}, a=a, b=b, c=c)
     assert (code, "the log of b c has entries that the backup lacks" in output) == (1, True)
     # An election without a winner adds no entry.
-    assert run(RESTORE, {}, a=a, b=log(2, node_term=3), c=log(3)) == (0, "0\n")
+    assert run(RESTORE, {}, a=a, b=log(2, node_term=3), c=log(3)) == (0, "3\n")
 
 
 @pytest.mark.parametrize(("last_term", "code"), [(2, 0), (3, 1), (None, 1)])
@@ -372,13 +372,12 @@ def test_a_restore_exceeds_all_known_terms(run: Run) -> None:
     assert "earlier restores are unknown" in run(f"{RESTORE} --force", {}, a=EMPTY, b=EMPTY)[1]
     Path("history").touch()
     assert run(RESTORE, {}, a=EMPTY, b=EMPTY) == (0, "0\n")
-    assert run(RESTORE, {}, a=log(1, node_term=10**9 + 3), b=EMPTY) == (0, "1\n")
-    assert run(RESTORE, {}, a=log(1, node_term=2**64 - 1), b=EMPTY) == (0, "0\n")
+    assert run(RESTORE, {}, a=log(1, node_term=10**9 + 3), b=EMPTY) == (0, "1000000003\n")
+    assert run(RESTORE, {}, a=log(1, node_term=2**64 - 1), b=EMPTY) == (0, "2\n")
     waiting = node(1, role="follower", leader_id=0, term=2 * 10**9)
-    assert run(RESTORE, waiting, b=EMPTY) == (0, "2\n")
+    assert run(RESTORE, waiting, b=EMPTY) == (0, "2000000000\n")
     Path("history").write_text(json.dumps(asdict(log(1, node_term=3 * 10**9))) + "\n")
-    assert run(f"{RESTORE} --at-least 1", {}, a=EMPTY, b=EMPTY) == (0, "3\n")
-    assert run(f"{RESTORE} --at-least 5", {}, a=EMPTY, b=EMPTY) == (0, "5\n")
+    assert run(RESTORE, {}, a=EMPTY, b=EMPTY) == (0, "3000000000\n")
 
 
 def test_only_the_data_of_a_stopped_node_is_set_aside(run: Run, tmp_path: Path) -> None:

@@ -259,7 +259,8 @@ class Applier:
             while index < self.applied:
                 entries = self._storage.entries(index + 1, self.applied + 1, _BATCH_BYTES)
                 while entries:
-                    results = await runner.apply(index + 1, [*map(state_machine_payload, entries)])
+                    payloads = [*map(state_machine_payload, entries[: _count_first_term(entries)])]
+                    results = await runner.apply(index + 1, payloads, entries[0].term)
                     index, entries = index + len(results), entries[len(results) :]
         except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
             # Usually a newer snapshot has replaced this snapshot or these entries. The damage
@@ -269,7 +270,7 @@ class Applier:
             self._condition.end_rebuild()
 
     async def _apply_batch(self) -> None:
-        """Apply the next entries. A batch ends at the next command, which is then handled."""
+        """Apply the next entries. A batch ends with its term, or at a command, which is handled."""
         low = self.applied + 1
         try:
             entries = self._take_queued(low) or self._storage.entries(
@@ -285,9 +286,7 @@ class Applier:
                 f"entry {low} is to be applied but was compacted: {error}"
             ) from error
         command = self._next_command(low)
-        if command is not None and command[0] < entries[-1].index:
-            self._put_back(entries[command[0] + 1 - low :])
-            entries = entries[: command[0] + 1 - low]
+        entries = self._cut_batch(entries, command[0] if command else entries[-1].index)
         self._busy_until = entries[-1].index
         # Optimized: an ordinary entry needs no call of `state_machine_payload`.
         payloads = [
@@ -298,7 +297,7 @@ class Applier:
         ]
         start = asyncio.get_running_loop().time() if self._latencies.is_on else None
         try:
-            results = await self._runner.apply(low, payloads)
+            results = await self._runner.apply(low, payloads, entries[0].term)
         except StateMachineError as error:
             if self._condition.damage and isinstance(error.__cause__, StorageCorrupted):
                 return  # `run` rebuilds the state up to `applied`, and then repeats this batch
@@ -318,6 +317,14 @@ class Applier:
         self._on_applied(entries, results)
         if command is not None and command[0] == self.applied:
             await self._on_command(*command)
+
+    def _cut_batch(self, entries: list[Entry], last_index: int) -> list[Entry]:
+        """Return the entries of the first term up to `last_index`, and put the others back."""
+        count = min(_count_first_term(entries), last_index + 1 - entries[0].index)
+        if count == len(entries):
+            return entries
+        self._put_back(entries[count:])
+        return entries[:count]
 
     def _next_command(self, low: int) -> tuple[int, StateCommand] | None:
         """Return the first command from index `low` on, and drop the earlier commands.
@@ -422,3 +429,11 @@ def state_machine_payload(entry: Entry) -> bytes | None:
     if not entry.context:
         return entry.data or None
     return b"" if entry.context == EMPTY_PROPOSAL else None
+
+
+def _count_first_term(entries: Sequence[Entry]) -> int:
+    """Return how many of the entries have the term of the first one."""
+    term = entries[0].term
+    if entries[-1].term == term:
+        return len(entries)
+    return sum(entry.term == term for entry in entries)

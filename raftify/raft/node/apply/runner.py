@@ -147,7 +147,9 @@ class StateMachineRunner:
 
     # -- changes of the state ---------------------------------------------------------------
 
-    async def apply(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+    async def apply(
+        self, first_index: int, payloads: Sequence[bytes | None], term: int = 0
+    ) -> list[bytes]:
         """Apply consecutive entries; return their results.
 
         The call can apply only the first entries, for example if they take long or have large
@@ -156,6 +158,7 @@ class StateMachineRunner:
         Args:
             payloads: the data of the entries from `first_index` on. None stands for an entry that
                 the state machine does not receive. Its result is empty.
+            term: the term of all these entries.
 
         Raises:
             StateMachineError: the state machine raised an exception other than RejectEntry.
@@ -166,6 +169,7 @@ class StateMachineRunner:
         async with self._lock:
             self._set_call("apply")
             self.condition.begin_apply()
+            self.state_machine.entry_term = term
             if first_index <= self.stored_index:
                 results = self._omit(first_index, payloads[: self.stored_index + 1 - first_index])
             elif self._apply_is_async:

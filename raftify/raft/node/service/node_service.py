@@ -175,6 +175,7 @@ class NodeService:
             leader_address=state.leader_address,
             membership=state.membership,
             problems=tuple(problem.text for problem in state.problems),
+            term=state.term,
         )
 
     async def discover(

@@ -169,7 +169,7 @@ class BackupSource:
         return transfer.id
 
     def _has_identity(self) -> bool:
-        """Return False in the moment after `initialize` in which `random_uid` is still to be set."""
+        """Return False shortly after `initialize`, until `Membership.random_uid` is set."""
         membership = self._state.membership
         return bool(membership.random_uid) or all(p.store_id for p in membership.peers.values())
 

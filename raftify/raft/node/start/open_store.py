@@ -32,6 +32,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import time
 import uuid
 from collections.abc import Callable
 from dataclasses import replace
@@ -89,6 +90,7 @@ def prepare_store(
     config: Config,
     logger: logging.Logger,
     make_store_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+    wall_clock: Callable[[], float] = time.time,
 ) -> None:
     """Initialize a new storage for this node, or check that an existing one belongs to it.
 
@@ -116,7 +118,7 @@ def prepare_store(
     store_id = make_store_id() if owner is None else owner.store_id
     identity = StoreIdentity(config.cluster_id, node_id, store_id)
     if config.bootstrap_from_snapshot is not None:
-        restore_snapshot(storage, identity, address, config, logger)
+        restore_snapshot(storage, identity, address, config, logger, wall_clock())
     elif owner is None or (node_id == INVALID_ID and _has_no_log_and_no_vote(storage)):
         # A node of `Raft.open` that stopped before it received a log looks for a cluster again.
         membership = _initial_membership(node_id, address, config, store_id)

@@ -1,21 +1,21 @@
 """Creates the log of a new cluster from a backup file (decision 32) or from a snapshot file.
 
 The old cluster can have continued after the backup, and some of its members may still run. So the
-result is a *new* cluster, as after `raftify-cli recover`: it has a new UID, this node is its only
-member, and its term is 10^9 higher. Other machines join it with empty directories.
+result is a *new* cluster, as after `raftify-cli recover`: it has a new UID and a much higher term,
+and this node is its only member. Other machines join it with empty directories.
 
 `restore_backup` fills an empty data directory, without a running node. It writes the snapshot and
-the entries of the backup, which all count as committed. It appends entries from which the state
-machine can count the recoveries (`_record_lost_clusters`), and then calls `recover` of the storage.
-Example: a backup ends in term 5, and the old cluster went on to term 8. The restored cluster has a
-term above 1,000,000,005, so a number that a program derives from the term, such as the fencing
-token of a lock, does not repeat. If the same backup was restored before, `earlier_restores=1` adds
-another 10^9.
+the entries of the backup, which all count as committed. It appends an entry from which the state
+machine can see the recovery (`_record_old_cluster`), and then calls `recover` of the storage.
+
+Example: a backup ends in term 5, and the old cluster went on to term 8. The term of the restored
+cluster is the time in microseconds, and at least 1,000,000,005. So a number that a program derives
+from the term, such as the fencing token of a lock, does not repeat. A second restore gets a later
+time, also with an older backup. `after_term` protects against a wrong clock.
 
 `restore_snapshot` serves `Config.bootstrap_from_snapshot` at the start of a node, with any storage.
 A snapshot file has only the state. It has neither the UID nor the term of the old cluster, so the
-new cluster does not know its predecessor, and the 10^9 are added to the first term of a cluster.
-Two restores of a snapshot start with the same term.
+new cluster does not know its predecessor, and only the time raises its term above 10^9.
 
 Invariants:
 
@@ -47,7 +47,6 @@ from raftify.raft.storage.interface import StableStorage, StoreIdentity, WriteBa
 from raftify.raft.storage.log_state import (
     BOOTSTRAP_TERM,
     MAX_RECOVERED_TERM,
-    RECOVERY_TERM_STEP,
     bootstrap_state,
     plan_recovery,
 )
@@ -67,25 +66,24 @@ def restore_backup(
     address: Address,
     *,
     open_storage: Callable[[Path], RecordStorage],
-    earlier_restores: int,
+    after_term: int,
     on_progress: Callable[[int, int], object],
 ) -> Membership:
     """Write `file` to an empty directory, and recover it. Return the new membership.
 
     Args:
         backup: the result of `read_backup` for `file`.
-        earlier_restores: how often the data was restored or recovered since the backup was made.
-            Terms and fencing tokens also exceed those of these clusters.
+        after_term: the highest known term of the clusters since the backup, or 0. The new terms and
+            fencing tokens exceed those of these clusters, also if a clock is or was wrong.
 
     Raises:
         ConfigError: the directory is not empty, or an argument is invalid.
         StorageError: the file cannot be read, or the directory cannot be written.
     """
     header = backup.header
-    term = header.term + earlier_restores * RECOVERY_TERM_STEP
-    if earlier_restores and term > MAX_RECOVERED_TERM:
-        most = max(MAX_RECOVERED_TERM - header.term, 0) // RECOVERY_TERM_STEP
-        raise ConfigError(f"this backup allows at most {most} earlier restores")
+    if after_term > MAX_RECOVERED_TERM:
+        raise ConfigError(f"only an attack leads to a term above {MAX_RECOVERED_TERM}: omit it")
+    term = max(header.term, after_term)
     old = header.snapshot.membership
     own = next((p for p in old.peers.values() if p.address == address), Peer(old.max_id + 1, ""))
     # The name stays empty, and the node adds its own when it starts. The name can come from a
@@ -109,27 +107,22 @@ def restore_backup(
                 storage.save_snapshot(Snapshot(header.snapshot.encode(), metadata))
         finally:
             sink.abort()
-        _record_lost_clusters(storage, header, earlier_restores)
+        _record_old_cluster(storage, header)
         storage.recover(address, force=True)  # `read_backup` has just checked the data
         return storage.membership()
 
 
-def _record_lost_clusters(storage: RecordStorage, header: BackupHeader, count: int) -> None:
-    """Append one clock entry for the backup's cluster, and one for each of `count` restores.
+def _record_old_cluster(storage: RecordStorage, header: BackupHeader) -> None:
+    """Append a clock entry of the backup's cluster.
 
     A leader writes a *stamp*, with its time and a hash of the cluster's UID, into some entries. A
     clock entry has only a stamp. `AbstractStateMachine.entry_recoveries` grows when the UID in a
     stamp differs from that in the previous stamp. The backup may contain no stamp with the UID of
-    its own cluster, so this function adds one. The UIDs of the earlier restores are unknown. Any
-    different values have the same effect.
+    its own cluster, so this function adds one.
     """
-    old = header.snapshot.membership
-    uids, term = [old.cluster_uid, *map(str, range(count))], storage.term(header.last_index)
-    entries = [
-        Entry(term=term, index=index, data=clock_entry_of(uid))
-        for index, uid in enumerate(uids, header.last_index + 1)
-    ]
-    storage.write(WriteBatch(entries=entries))
+    data = clock_entry_of(header.snapshot.membership.cluster_uid)
+    entry = Entry(term=storage.term(header.last_index), index=header.last_index + 1, data=data)
+    storage.write(WriteBatch(entries=[entry]))
 
 
 def restore_snapshot(
@@ -138,11 +131,13 @@ def restore_snapshot(
     address: Address,
     config: Config,
     logger: logging.Logger,
+    now: float,
 ) -> None:
     """Create a cluster of this node with the state in `Config.bootstrap_from_snapshot`.
 
     `docs/operations/recovery.md` describes the risks. The rules are those of `recover`, but any
     storage works. The log is written in one transaction, so the call can be repeated after a crash.
+    `now` is the Unix time in seconds.
     """
     node_id, path = identity.node_id, config.bootstrap_from_snapshot
     assert path is not None
@@ -170,7 +165,7 @@ def restore_snapshot(
     # The file has neither the UID nor the term of the old cluster.
     old = bootstrap_state(replace(first, cluster_uid="", restore_id=first.cluster_uid))
     old = replace(old, snapshot=Snapshot(descriptor.encode(), old.snapshot.metadata))
-    new = plan_recovery(old, own, first.cluster_uid, BOOTSTRAP_TERM, ()).state
+    new = plan_recovery(old, own, first.cluster_uid, BOOTSTRAP_TERM, (), now=now).state
     if is_new:
         storage.initialize(identity, Membership())
     storage.write(WriteBatch(new.snapshot, hard_state=new.hard_state, membership=new.membership))

@@ -78,7 +78,7 @@ class BackupHeader:
 
     @property
     def random_uid(self) -> str:
-        """The id that distinguishes the cluster from all others, also from one with equal members."""
+        """Distinguishes the cluster from all others, also from one with equal members."""
         membership = self.snapshot.membership
         return membership.random_uid or membership.cluster_uid
 

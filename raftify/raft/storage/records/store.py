@@ -39,6 +39,7 @@ from __future__ import annotations
 
 import logging
 import threading
+import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -425,7 +426,7 @@ class RecordStorage(StableStorage):
             self._commit(LogChange(view.state), meta)
             self._store_ids = store_ids
 
-    def recover(self, address: str = "", *, force: bool = False) -> None:
+    def recover(self, address: str = "", *, force: bool = False, now: float | None = None) -> None:
         """Continue the cluster with this node as its only member, in one transaction.
 
         Use it after the permanent loss of the majority, or after an attack has raised the term. The
@@ -439,6 +440,7 @@ class RecordStorage(StableStorage):
         Args:
             address: new `host:port` of the node; by default the address in the membership.
             force: do not check the data, which becomes the only copy; see `check_recoverable`.
+            now: the Unix time in seconds for the new term; by default that of this machine.
 
         Raises:
             StorageError: the membership does not contain this node, and `address` is empty. Or the
@@ -456,7 +458,8 @@ class RecordStorage(StableStorage):
             last_term = self.term(view.state.last_index)
             entries = self._entries_with_high_terms()
             cluster_uid = self._files.make_id(16)
-            change = plan_recovery(view.state, own, cluster_uid, last_term, entries)
+            now = time.time() if now is None else now
+            change = plan_recovery(view.state, own, cluster_uid, last_term, entries, now=now)
             meta: dict[bytes, bytes | None] = {
                 schema.IDENTITY_KEY: schema.encode_identity(identity),
                 schema.ORIGIN_KEY: schema.encode_origins(existing_origins(self._origin)),

@@ -184,6 +184,7 @@ class RpcClient(ABC):
             leader_address=response.leader_address,
             membership=membership_from_wire(response.membership),
             problems=tuple(response.problems),
+            term=response.term,
         )
 
     async def discover(

@@ -302,6 +302,7 @@ async def GET_PEERS(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.Get
         leader_address=view.leader_address,
         membership=membership_to_wire(view.membership.redacted()),
         problems=view.problems,
+        term=view.term,
     )
 
 

@@ -29,6 +29,9 @@ from raftify.raft.node.apply.applier import EMPTY_PROPOSAL, Applier, state_machi
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.wire.records import CompareStates, SnapshotDescriptor, StateCommand
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.machines import Tally
+from tests.support.simulation import simulated, tally
 
 
 class Recorder(AbstractStateMachine):
@@ -335,3 +338,23 @@ async def test_reads_do_not_wait_after_a_failed_first_restore() -> None:
     with pytest.raises(NodeStopped):
         await asyncio.wait_for(running.applier._runner.query(b""), 5)
     await running.close()
+
+
+class Terms(Tally):
+    """Records `entry_term` instead of the entries."""
+
+    async def apply(self, data: bytes) -> bytes:
+        self.order.append(str(self.entry_term))
+        return b""
+
+
+@simulated(1, machine=Terms)
+async def test_a_replay_gives_each_entry_its_own_term(cluster: SimulatedCluster) -> None:
+    node, terms = await cluster.leader(), []
+    for _ in range(3):
+        await node.raft.propose(b"a")
+        terms.append(str(node.runtime.state.term))
+        assert tally(node).order == terms
+        node.crash()
+        node.start()
+        await cluster.leader()

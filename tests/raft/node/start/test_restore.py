@@ -14,7 +14,7 @@ import pytest
 from examples.sqlite_counters import SqliteCounters
 from raftify import Config, Raft, TlsConfig, connect
 from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
-from raftify.errors import DeadlineExceeded, PeerRejected, SessionExpired
+from raftify.errors import ChangesLost, DeadlineExceeded, PeerRejected, SessionExpired
 from raftify.raft.peers import Peer
 from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.raft.storage import LogReader
@@ -251,14 +251,26 @@ async def test_machines_with_other_certificates(machines: Machines) -> None:
 
 
 async def test_fencing_tokens_exceed_those_of_lost_clusters(machines: Machines) -> None:
+    """One client runs all the time. The second restore uses an older backup than the first."""
     address = machines.addresses[0]
     serve = ("-m", "raftify.cli.main", "serve", f"--address={address}", f"--cluster={address}")
-    for count in range(3):
-        if count:
-            await machines.restore(str(count), address, f"--earlier-restores={count - 1}")
-        async with program(*serve, f"--data-dir={machines.path / str(count)}") as server:
-            await read_until(server, "serves the coordination service")
-            file = machines.path / f"later{count}" if count else machines.file
-            saved = await machines.run("backup", address, file)
-            async with connect(address) as cluster, cluster.lock("report") as lease:
-                assert lease.token // 10**9 == saved["term"] // 10**9 == count
+    files = [machines.path / "older", machines.path / "newer"]
+    tokens = []
+    async with connect(address) as cluster:
+        numbers = cluster.map("n", int)
+        for count in range(3):
+            if count:
+                machines.file = files.pop()
+                await machines.restore(str(count), address)
+            async with program(*serve, f"--data-dir={machines.path / str(count)}") as server:
+                await read_until(server, "serves the coordination service")
+                for file in files if count == 0 else ():
+                    await numbers.set(file.name, 1)
+                    await machines.run("backup", address, file)
+                assert await numbers.get("newer") == (1 if count < 2 else None)
+                async with cluster.lock("report") as lease:
+                    tokens.append(lease.token)
+                if count:
+                    with pytest.raises(ChangesLost):
+                        await anext(numbers.watch(after=tokens[-2]))
+    assert tokens[0] < tokens[1] < tokens[2]
