@@ -88,6 +88,15 @@ class RestartFiles:
                     self._directory.remove(match[0])
         self._directory.sync()
 
+    def discard_snapshot(self, file_id: str) -> None:
+        """Delete a finished snapshot file that will never be saved, because its state is wrong.
+
+        The next start would delete it, too. But a disaster recovery could use it before that.
+        """
+        with os_errors(self.path, "delete a snapshot in"):
+            self._directory.remove(name_of(file_id))
+        self._directory.sync()
+
     def has_diverged(self) -> bool:
         """Return True if the state has differed from the agreed one, and was not repaired since."""
         return DIVERGED_FILE in self._names()

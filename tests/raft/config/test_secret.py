@@ -268,6 +268,18 @@ def test_the_secret_does_not_replace_a_certificate_of_an_authority(
     assert "has a certificate of an authority" in capsys.readouterr().err
 
 
+@pytest.mark.usefixtures("tls")
+def test_an_authority_does_not_replace_the_key_from_another_one(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    key = Path("certs/alpha/key.pem").read_bytes()
+    Path("certs/authority").rename("offline")
+    assert main(["certs", "init"]) == 0
+    assert main(["certs", "issue", "alpha"]) == EXIT_USAGE
+    assert "of another authority" in capsys.readouterr().err
+    assert Path("certs/alpha/key.pem").read_bytes() == key
+
+
 def test_a_path_in_the_place_of_the_secret_gets_a_hint() -> None:
     with pytest.raises(ConfigError, match=r"is the path of a file.*RAFTIFY_SECRET_FILE") as caught:
         Config(secret="both")

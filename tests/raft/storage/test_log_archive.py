@@ -110,6 +110,12 @@ def test_unfinished_file_is_ignored(tmp_path: Path) -> None:
     assert len([*tmp_path.iterdir()]) == 1
 
 
+def test_the_files_of_other_programs_are_kept(tmp_path: Path) -> None:
+    (tmp_path / "notes.tmp").write_text("notes")
+    open_archive(tmp_path)
+    assert (tmp_path / "notes.tmp").read_text() == "notes"
+
+
 @pytest.mark.parametrize("at", [0, 30, 60, 65, 80, 120, -1])
 def test_flipped_bit_is_detected(tmp_path: Path, at: int) -> None:
     open_archive(tmp_path).append(make_entries(2, 10))

@@ -405,6 +405,8 @@ class SnapshotManager:
 
         def save() -> bool:
             if not self._runner.condition.may_save_snapshot:
+                if files := self._storage.restart_files():
+                    files.discard_snapshot(SnapshotDescriptor.decode(snapshot.data).file_id)
                 return False
             latest = self._storage.latest_snapshot()
             if latest != previous and latest.metadata.index >= snapshot.metadata.index:

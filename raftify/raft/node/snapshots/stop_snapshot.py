@@ -14,7 +14,8 @@ Example: the latest snapshot is at index 100, and node 2 stops with entries up t
 applies the remaining entries, for about one election timeout at most. It writes the state to a file
 whose name has the index 150, the term and, if available, the state machine's digest (a hash of the
 state). The next start restores that file, and continues with entry 151. The file is deleted when a
-snapshot of either kind covers index 150, or when disk space is short.
+snapshot of either kind covers index 150, or when disk space is short and the latest snapshot is
+readable.
 
 Invariants:
 
@@ -24,7 +25,7 @@ Invariants:
   the same term in this node's log. An obsolete or corrupted file is deleted.
 - The start fails if `restore` fails, or if the restored state has another digest and the settings
   do not accept that. This detects a `snapshot` or `restore` method that omits data.
-- A state that is known to be wrong or damaged gets no stop snapshot.
+- A state that is known to be wrong or damaged gets no stop snapshot, and the node logs that.
 - The stop waits for this work for at most `Config.shutdown_timeout`. After a failure or a timeout,
   the node logs a warning and stops without the snapshot. It does so at once if its last snapshot
   took longer than the remaining time.
@@ -36,7 +37,7 @@ import asyncio
 import math
 from contextlib import suppress
 from dataclasses import replace
-from typing import BinaryIO
+from typing import BinaryIO, Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Snapshot, SnapshotMetadata
@@ -56,6 +57,9 @@ from raftify.raft.node.snapshots.manager import SnapshotManager, abort_all
 from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.storage.restart_files import STOP_SUFFIX, RestartFiles
 from raftify.raft.wire.records import SnapshotSink
+
+_READ_BYTES: Final = 1 << 20
+_WRONG_STATE: Final = "its state is wrong or damaged"
 
 
 class StopSnapshot:
@@ -83,6 +87,8 @@ class StopSnapshot:
         self._files = context.storage.restart_files()
         #: The index of the stored stop snapshot, or 0.
         self._index = 0
+        #: The last snapshot that `_free_space` has read.
+        self._checked: Snapshot | None = None
 
     # -- at the start -----------------------------------------------------------------------
 
@@ -162,6 +168,12 @@ class StopSnapshot:
                     "check the disk of %s",
                     self._state.label, files.path,
                 )  # fmt: skip
+        elif index > latest.metadata.index and not self._runner.has_own_files:
+            self._logger.warning(
+                "the snapshot of the last stop is at index %d in term %d, which is no committed "
+                "entry of the log. So %s deletes it, and applies its log again",
+                index, term, self._state.label,
+            )  # fmt: skip
         self._remove(files)
         return None
 
@@ -171,9 +183,35 @@ class StopSnapshot:
         """Delete the stop snapshot if the latest snapshot covers it, or disk space is short."""
         if not (self._index and self._files):
             return
-        if self._index <= self._storage.latest_snapshot().metadata.index or self._quota.wants_space:
+        latest = self._storage.latest_snapshot()
+        if self._index <= latest.metadata.index:
             self._index = 0
             self._context.executors.writer.run(self._remove, self._files)
+        elif self._quota.wants_space and latest != self._checked:
+            self._checked = latest
+            freeing = self._free_space(self._files, latest)
+            self._context.background.add(asyncio.create_task(freeing), "delete the stop snapshot")
+
+    async def _free_space(self, files: RestartFiles, latest: Snapshot) -> None:
+        """Delete the stop snapshot, unless the file of `latest` is damaged.
+
+        This process has started from the stop snapshot, so it has never read `latest`. If that is
+        damaged, the stop snapshot is the only state on this disk, and a new one may not fit.
+        """
+
+        def read() -> None:
+            with self._storage.open_snapshot(latest) as file:
+                while file.read(_READ_BYTES):
+                    pass
+
+        writer = self._context.executors.writer
+        try:
+            await writer.run(read)
+        except StorageError as error:
+            self._snapshots.replace_corrupted(latest, error)
+        else:
+            self._index = 0
+            await writer.run(self._remove, files)
 
     def _remove(self, files: RestartFiles) -> None:
         try:
@@ -210,6 +248,16 @@ class StopSnapshot:
             self._applier.end_after_batch()
         if not applying.done() and not condition.is_wrong:
             await self.take(deadline.remaining())
+        elif self._is_useful():
+            self._warn_of_none(
+                _WRONG_STATE if condition.is_wrong else "applying the log has failed"
+            )
+
+    def _is_useful(self) -> bool:
+        """Return True if a stop snapshot would save the next start from applying entries again."""
+        covered = max(self._index, self._storage.latest_snapshot().metadata.index)
+        can_keep = self._files is not None and not self._runner.has_own_files
+        return can_keep and self._state.applied > covered
 
     async def take(self, timeout: float) -> None:
         """Take the stop snapshot within `timeout` seconds, or log why that was not possible.
@@ -219,35 +267,38 @@ class StopSnapshot:
         yet renamed it, the next start deletes the file.
         """
         files, runner = self._files, self._runner
-        covered = max(self._index, self._storage.latest_snapshot().metadata.index)
-        if files is None or runner.has_own_files or self._state.applied <= covered:
+        if files is None or not self._is_useful():
             return
         seconds = runner.snapshot_seconds or runner.snapshot_pause or 0.0
         reason = f"the last one took {seconds:.1f} s: increase Config.shutdown_timeout"
         if seconds <= timeout:
             try:
                 async with asyncio.timeout(timeout):
-                    await self._write(files)
+                    if await self._write(files):
+                        return
             except TimeoutError:
                 reason = "it was not finished in time: increase Config.shutdown_timeout"
             except Exception as error:  # noqa: BLE001 - the log has all entries, and the node must stop
                 reason = str(error)
             else:
-                return
+                reason = _WRONG_STATE
+        self._warn_of_none(reason)
+
+    def _warn_of_none(self, reason: str) -> None:
         self._logger.warning(
             "node %d stops without a snapshot, so its next start applies old entries again (%s)",
             self._state.node_id, reason,
         )  # fmt: skip
 
-    async def _write(self, files: RestartFiles) -> None:
-        """Write the state to a new file, and make that file the stop snapshot."""
+    async def _write(self, files: RestartFiles) -> bool:
+        """Write the state to a new stop snapshot. Return False if the state has proved wrong."""
         executors = self._context.executors
         sinks = list[SnapshotSink]()
         try:
             await executors.writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
             metadata = await self._runner.snapshot(self._metadata, sinks[0])
             if metadata is None:
-                return
+                return False
             index = metadata.index
             digest = b""
             # The digest must describe the same state, so no entry may have been applied since, or
@@ -260,10 +311,12 @@ class StopSnapshot:
                 file_id, _, crc32 = sinks[0].finish()
                 if is_correct := self._runner.condition.may_save_snapshot:
                     files.save_stop_snapshot(index, metadata.term, digest, file_id, crc32)
+                else:
+                    files.discard_snapshot(file_id)
                 return is_correct
 
             if not await executors.writer.run(save):
-                return
+                return False
         finally:
             # Delete an unfinished file. The stop does not wait for that, because after a timeout
             # the state machine may still occupy the thread.
@@ -272,6 +325,7 @@ class StopSnapshot:
             "%s took a snapshot at index %d for its next start",
             self._state.label, index,
         )  # fmt: skip
+        return True
 
     def _metadata(self) -> SnapshotMetadata:
         index = self._state.applied

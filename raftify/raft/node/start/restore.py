@@ -21,6 +21,7 @@ Invariants:
 
 - Existing data is never replaced: the directory must be empty, or the storage must have no log.
 - After an error or a crash, no node starts with a part of the data. The call can be repeated.
+- A snapshot is refused if its directory shows that its node had a wrong state, or never used it.
 - Each restore gives the membership a new `restore_id`, which shows that the data may have gone back
   to an earlier state.
 """
@@ -43,17 +44,19 @@ from raftify.raft.node.loop.clock import clock_entry_of
 from raftify.raft.node.start.first_membership import first_membership
 from raftify.raft.peers import Address, Membership, Peer, ReservedId
 from raftify.raft.storage.history.backup_file import BackupHeader, VerifiedBackup, read_backup
+from raftify.raft.storage.history.log_reader import LogReader
 from raftify.raft.storage.interface import StableStorage, StoreIdentity, WriteBatch
 from raftify.raft.storage.log_state import (
     BOOTSTRAP_TERM,
     MAX_RECOVERED_TERM,
     bootstrap_state,
+    decode_descriptor,
     plan_recovery,
 )
 from raftify.raft.storage.records.directory import SNAPSHOT_DIRECTORY, restored_directory
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.raft.storage.restart_files import STOP_SUFFIX, checksum_in_name
-from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX
+from raftify.raft.storage.restart_files import DIVERGED_FILE, STOP_SUFFIX, checksum_in_name
+from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX, name_of
 from raftify.raft.wire.records import SnapshotDescriptor
 
 _COPY_BYTES: Final = 1 << 20
@@ -156,11 +159,17 @@ def restore_snapshot(
     file = _find_snapshot(Path(path))
     own = Peer(node_id, address, identity.store_id)
     first = first_membership(identity.cluster_id, [own])
+    checksum = _check_source(file)
     descriptor = _copy_snapshot(storage, file, first)
-    if checksum_in_name(file.name) not in (None, descriptor.crc32):
+    if checksum is None:
+        logger.warning(
+            "the checksum of %s is unknown, so the file was not checked: check the state",
+            file,
+        )
+    elif checksum != descriptor.crc32:
         raise StorageCorrupted(
-            f"bootstrap_from_snapshot: {file} does not match the checksum in its name: use "
-            "another copy or another snapshot"
+            f"bootstrap_from_snapshot: {file} does not match the checksum in its name or in its "
+            "log: use another copy or another snapshot"
         )
     # The file has neither the UID nor the term of the old cluster.
     old = bootstrap_state(replace(first, cluster_uid="", restore_id=first.cluster_uid))
@@ -203,6 +212,35 @@ def _find_snapshot(path: Path) -> Path:
         f"bootstrap_from_snapshot: {path} contains {len(found)} snapshots; set it to the newest of "
         f"these files: {', '.join(files)}"
     )
+
+
+def _check_source(file: Path) -> int | None:
+    """Return the crc32 that `file` must have, or None if it is unknown.
+
+    Raises:
+        ConfigError: the node that wrote the file had a wrong state, or has never used the file.
+    """
+    advice = (
+        "Use the snapshot of another node. To use this one anyway, copy it to another directory"
+    )
+    if file.with_name(DIVERGED_FILE).exists():
+        raise ConfigError(
+            f"bootstrap_from_snapshot: the node that wrote {file} had another state than the other "
+            f"members, as the file {DIVERGED_FILE} beside it records. {advice}"
+        )
+    if file.suffix != FINISHED_SUFFIX or file.parent.name != SNAPSHOT_DIRECTORY:
+        return checksum_in_name(file.name)
+    try:
+        with LogReader.open(file.parent.parent) as log:
+            latest = decode_descriptor(log.snapshot)
+    except StorageError:
+        return None  # a lost log is the usual reason for this recovery
+    if file.name != name_of(latest.file_id):
+        raise ConfigError(
+            f"bootstrap_from_snapshot: the log beside {file} does not name it, so its node may "
+            f"have discarded it because of a wrong state. {advice}"
+        )
+    return latest.crc32
 
 
 def _copy_snapshot(

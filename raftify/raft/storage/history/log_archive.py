@@ -93,7 +93,7 @@ class LogArchive:
         """Open the archive in `directory`, or create it.
 
         Args:
-            directory: contains only the files of the archive.
+            directory: files with other names than those of an archive are not changed.
             identity: the node that the entries belong to.
             max_bytes: maximum total size of the files. If it is exceeded, the oldest files are
                 deleted. 0 means no limit.
@@ -108,7 +108,8 @@ class LogArchive:
         with os_errors(directory.path, "open the archive in"):
             directory.make()
             for name in directory.names():
-                if name.endswith(_UNFINISHED_SUFFIX):
+                # The user chooses the directory, so it can have the files of other programs.
+                if name.endswith(_UNFINISHED_SUFFIX) and ARCHIVE_NAMES.fullmatch(name):
                     directory.remove(name)
             self._segments = find_segments(directory)
         if self._segments:

@@ -336,8 +336,8 @@ class Authority:
                 those of the newest certificate.
 
         Raises:
-            ConfigError: an argument is invalid, or `name` has a certificate from a secret, or one
-                of another role that is not revoked.
+            ConfigError: an argument is invalid, or `name` has a certificate from a secret or from
+                another authority, or one of another role that is not revoked.
         """
         _check_request(name, role, days, hosts)
         if is_from_secret(self._directory / name):
@@ -345,6 +345,14 @@ class Authority:
                 f"{self._directory / name} has a certificate from a secret, but {self._directory} "
                 "has an authority now: renew it with another --dir, or delete its directory to "
                 "get a certificate of the authority"
+            )
+        if _issuer_in(self._directory / name) not in (
+            "",
+            self._certificate.subject.rfc4514_string(),
+        ):
+            raise ConfigError(
+                f"{self._directory / name} has the key and the certificate of another authority: "
+                "move that directory away, or use another --dir"
             )
         dns_name, serial = f"{name}.{ROLE_DOMAINS[role]}", x509.random_serial_number()
         revoked = {entry.serial_number for entry in self._list()}

@@ -5,10 +5,17 @@ from __future__ import annotations
 import asyncio
 import logging
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
-from raftify.errors import StateDiverged, StateMachineError
+from raftify.errors import (
+    SnapshotTemporarilyUnavailable,
+    StateDiverged,
+    StateMachineError,
+    StorageFull,
+)
+from raftify.raft.node.loop.quota import StorageQuota
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.instrumentation import SimulatedWorker
 from tests.support.machines import CheckedOrders, Orders, Tally, edited
@@ -176,9 +183,9 @@ async def test_a_stop_does_not_keep_the_file_of_a_failed_snapshot(
     assert files(node) == [".stop"]
 
 
-@simulated(1)
+@simulated(1, logger=LOG)
 async def test_a_state_that_proves_wrong_during_the_sync_gets_none(
-    cluster: SimulatedCluster,
+    cluster: SimulatedCluster, caplog: Log
 ) -> None:
     node = await cluster.leader()
     await node.raft.propose(b"a")
@@ -188,9 +195,53 @@ async def test_a_state_that_proves_wrong_during_the_sync_gets_none(
     await cluster.until(lambda: runner.snapshot_seconds is not None)
     runner.condition.differ_from_leader()
     await stopping
+    assert files(node) == []
+    assert "applies old entries again (its state is wrong" in caplog.text
     node.start()
     await cluster.converge()
     assert (tally(node).restored, tally(node).order, files(node)) == (0, ["a"], [])
+
+
+@simulated(1)
+async def test_a_regular_snapshot_of_a_wrong_state_leaves_no_file(
+    cluster: SimulatedCluster,
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    runner = node.runtime._runner
+    node.disk_latency = 0.1
+    taking = asyncio.create_task(node.raft.make_snapshot())
+    await cluster.until(lambda: runner.snapshot_seconds is not None)
+    runner.condition.differ_from_leader()
+    with pytest.raises(SnapshotTemporarilyUnavailable):
+        await taking
+    assert files(node) == []
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+@simulated(1)
+async def test_it_is_deleted_for_space_only_beside_a_readable_snapshot(
+    cluster: SimulatedCluster, is_damaged: bool
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    await node.raft.make_snapshot()
+    (latest,) = node.storage._folder.names.values()
+    await node.raft.propose(b"b")
+    await node.stop()
+    latest.data[3] ^= is_damaged
+    node.start()
+    await cluster.converge()
+    with (
+        patch.object(StorageQuota, "wants_space", new=True),
+        patch.object(StorageQuota, "create_snapshot_sink", side_effect=StorageFull("full")),
+    ):
+        await asyncio.sleep(5)
+        assert (".stop" in files(node)) == is_damaged
+        node.crash()
+    node.start()
+    await cluster.converge()
+    assert tally(node).order == ["a", "b"]
 
 
 class Incomplete(CheckedOrders):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import shutil
 import zlib
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -121,6 +122,32 @@ def prepare(storage: StableStorage, path: Path, node_id: int = 7, **settings: ob
     config = Config(bootstrap_from_snapshot=path, **settings)  # type: ignore[arg-type]
     address = Address.parse("127.0.0.1:6007")
     prepare_store(storage, node_id=node_id, address=address, config=config, logger=LOGGER)
+
+
+def test_the_log_directory_decides_whether_a_snapshot_is_used(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    (source := tmp_path / "file").write_bytes(b"state")
+    with closing(LmdbStorage.create(old := tmp_path / "old")) as storage:
+        prepare(storage, source)
+    assert "checksum of" in caplog.text
+    caplog.clear()
+    prepare(MemStorage.create(), old)
+    assert "checksum of" not in caplog.text
+
+    (file,) = (old / "snapshots").iterdir()
+    file.write_bytes(b"stale")
+    with pytest.raises(StorageCorrupted, match="does not match"):
+        prepare(MemStorage.create(), old)
+    file.rename(file.with_name("discarded.snapshot"))
+    with pytest.raises(ConfigError, match="may have discarded it"):
+        prepare(MemStorage.create(), old)
+    (old / "log.mdb").unlink()
+    prepare(MemStorage.create(), old)
+    assert "checksum of" in caplog.text
+    file.with_name("DIVERGED").touch()
+    with pytest.raises(ConfigError, match="had another state"):
+        prepare(MemStorage.create(), old)
 
 
 def test_the_snapshot_is_found_in_a_directory(tmp_path: Path) -> None:
