@@ -6,7 +6,8 @@ not coroutines. The third writes snapshot files, and computes the digests of a p
 the third thread also runs user code.
 
 `ThreadWorker.run` queues a call for such a thread, and returns a future of the event loop. The
-simulation replaces the threads by other implementations of `SerialExecutor`.
+simulation replaces the threads by other implementations of `SerialExecutor`. A thread starts at its
+first call. If the process has reached a limit then, the calls wait until the thread can start.
 
 A thread can starve beside a busy event loop (decision 40). Example: a call reads 100 records from
 LMDB, which releases the GIL for each. While the event loop computes, the thread waits for Python's
@@ -49,7 +50,7 @@ from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
-from threading import Lock, Thread, get_ident
+from threading import Lock, Thread, get_ident, main_thread
 from types import FrameType
 from typing import Any, Final, ParamSpec, Protocol, Self, TypeAlias, TypeVar
 
@@ -69,6 +70,8 @@ _STACK_FRAMES: Final = 12
 #: these seconds, and gives up after this number of attempts.
 _INTERRUPT_DELAY: Final = 0.01
 _INTERRUPT_ATTEMPTS: Final = 100
+#: Seconds between two attempts to start a thread.
+_START_INTERVAL: Final = 0.1
 #: The names of functions that take or release a lock, including those of `logging`.
 _LOCK_FUNCTIONS: Final = frozenset(
     {"acquire", "release", "_acquireLock", "_releaseLock", "__enter__", "__exit__"}
@@ -135,6 +138,8 @@ class ThreadWorker:
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
         self._thread = Thread(target=_run_calls, args=(self._calls,), name=name, daemon=True)
         self._is_closed = False
+        #: The timer for the next attempt, while the thread cannot start.
+        self._next_start: asyncio.TimerHandle | None = None
         self._shares_gil = computes and hasattr(time, "pthread_getcpuclockid")
         #: `_GilShare.running` of the last call.
         self._last_running: LockType | None = None
@@ -147,8 +152,8 @@ class ThreadWorker:
     def run(self, call: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
         if self._is_closed:
             raise NodeStopped("this worker is closed")
-        if self._thread.ident is None:
-            self._thread.start()
+        if self._thread.ident is None and self._next_start is None:
+            self._start()
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         share = None
         if self._shares_gil:
@@ -157,12 +162,38 @@ class ThreadWorker:
         self._calls.put((future, partial(call, *args, **kwargs), share))
         return future
 
+    def _start(self) -> None:
+        """Start the thread, or try again later. A short lack of threads must not stop a node."""
+        try:
+            self._thread.start()
+        except RuntimeError as error:
+            if not main_thread().is_alive():
+                raise  # Python 3.12 cannot start a thread in an exit handler
+            if self._next_start is None:
+                logging.getLogger("raftify").warning(
+                    "the calls of %s wait: %s. Increase the limit for threads (`ulimit -u`, or "
+                    "that of the service or container) or for address space (`ulimit -v`)",
+                    self._thread.name, error,
+                )  # fmt: skip
+            self._next_start = asyncio.get_running_loop().call_later(_START_INTERVAL, self._start)
+        else:
+            self._next_start = None
+
+    def _abandon_start(self) -> None:
+        """End the attempts to start the thread, and cancel the calls that wait for it."""
+        if self._next_start is not None:
+            self._next_start.cancel()
+            while not self._calls.empty():
+                if (call := self._calls.get()) is not None:
+                    call[0].cancel()
+
     def clock(self) -> float:
         return monotonic()
 
     async def close(self) -> None:
         if self._thread.ident is None:  # Python 3.12 cannot start a thread in an exit handler
             self._is_closed = True
+            self._abandon_start()
             return
         # This call runs after all others. `join` then returns without blocking.
         last = self.run(lambda: None)
@@ -173,6 +204,7 @@ class ThreadWorker:
 
     def interrupt(self, error: type[BaseException]) -> list[str]:
         self._is_closed = True
+        self._abandon_start()
         frame = self._frame()
         # Get the stack first: this loads the source files that `_is_at_lock` needs. Reading a file
         # releases the GIL, so the thread could reach a lock between that check and the exception.

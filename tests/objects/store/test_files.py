@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 import mmap
 import os
 import resource
 import shutil
 import subprocess
 import sys
+import threading
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -104,6 +108,10 @@ def find(directory: Path, pattern: str) -> Path:
     return next(directory.glob(pattern))
 
 
+def is_rebuilt(replica: Replica, old: object) -> bool:
+    return replica.records is not old and replica.is_usable
+
+
 HARMS = [
     ("records", delete),
     ("records/*.mdb", delete),
@@ -129,7 +137,7 @@ async def test_a_member_rebuilds_records_that_another_program_has_removed(
                 if has_command:
                     count += 1
                     assert await node.call(Hazards.add) == count
-                await until(lambda old=old: replica.records is not old and replica.is_usable, 20)
+                await until(partial(is_rebuilt, replica, old), 20)
         (tmp_path / "records" / "CURRENT").unlink()
         assert await node.call(Hazards.add) == count + 1
         assert not replica.problems
@@ -290,3 +298,23 @@ def test_a_write_beyond_the_limit_for_files_names_it_and_can_be_repeated(replica
         grow(replica, 4)
     grow(replica, 2)
     assert len(contents(replica.reader())) == replica.head.revision == 4
+
+
+async def test_a_member_without_free_threads_continues_when_it_has_some(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with single(Hazards, tmp_path, subprocess=False) as node:
+        await node.call(Hazards.add)
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
+            # Two reads that overlap, and the first snapshot, need new threads.
+            reads = asyncio.gather(*(node.read(slow_count) for _ in range(2)))
+            snapshot = asyncio.create_task(node.raft.make_snapshot())
+            await until(lambda: snapshot.done() or caplog.text.count("ulimit -u") >= 2, 20)
+        assert await reads == [1, 1]
+        await snapshot
+
+
+def slow_count(state: Hazards) -> int:
+    time.sleep(0.1)
+    return state.count
