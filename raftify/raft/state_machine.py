@@ -312,8 +312,17 @@ class PersistentStateMachine(StreamingStateMachine):
 
     @property
     def is_usable(self) -> bool:
-        """False while the state is damaged or waits for space. A leader then transfers its role."""
+        """False while the state is damaged or waits for space."""
         return not (self.damage or self.lack_of_space)
+
+    @property
+    def can_lead(self) -> bool:
+        """False while this member could not serve as the leader. By default, `is_usable`.
+
+        A leader then transfers its role to a voter that can lead. The node reads this property on
+        its event loop at each tick.
+        """
+        return self.is_usable
 
     @abstractmethod
     def read_checkpoint(self) -> bytes | None:

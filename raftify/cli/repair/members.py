@@ -56,6 +56,7 @@ _FAULTS: Final = (
     ProblemKind.DISK,
     ProblemKind.STATE_MACHINE,
     ProblemKind.STORAGE_QUOTA,
+    ProblemKind.COMMANDS,
     ProblemKind.SHAPE,
     ProblemKind.SHAPE_OF_DICT,
 )

@@ -2,6 +2,7 @@
 
 pipeline.py    on the event loop: queues the requests, appends the entries, answers the callers
 executor.py    runs a batch of requests as transactions, and returns their entry
+watchdog.py    reports a member whose executor completes no job
 sessions.py    recognizes a repeated request
 shapes.py      decides whether this member's class may run commands on the stored data
 threads.py     runs the executor on a thread

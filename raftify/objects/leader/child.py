@@ -8,7 +8,8 @@ requests. The child reads the member's LMDB file directly.
 
 A task keeps one child ready, also on a follower. When the child has ended, the task asks the
 template for a new one. The template is a process that has imported the user's class
-(`template.py`). If no child can be started, the task tries again with a growing delay.
+(`template.py`). If no child can be started, the task tries again with a growing delay. The
+status reports that, and the member avoids the leadership meanwhile.
 
 For example, a job has five requests, and the child crashes in the third. The position of the
 running request is in shared memory, so the runner sets the `failure` of only that request, and
@@ -40,6 +41,7 @@ from typing import Final, NamedTuple
 
 from msgspec import DecodeError, msgpack, structs
 
+from raftify.concurrency.files import limit_advice
 from raftify.concurrency.tasks import settle
 from raftify.errors import ConfigError, StorageError
 from raftify.objects.leader.child_main import JobReply
@@ -123,8 +125,8 @@ class ChildRunner:
         return IDLE if self._channel is None else self._template.position
 
     def _report(self, text: str) -> None:
-        """Show why no child process runs the commands. An empty text ends this problem."""
-        self._replica.set_problem(Problem(ProblemKind.CHILD_PROCESS, text))
+        """Show why no child process can start. An empty text ends this problem."""
+        self._replica.set_problem(Problem(ProblemKind.COMMANDS, text, name="child process"))
 
     def abandon(self, problem: str) -> None:
         if self._thread is not None:
@@ -154,10 +156,13 @@ class ChildRunner:
             try:
                 channel = await self._template.fork()
             except OSError as error:
-                self._report(f"cannot start a child process for commands: {error}")
+                advice = limit_advice(error)
+                self._report(f"cannot start a child process for commands: {error}{advice}")
                 await self._template.close()
             except ConfigError as error:
-                self._report(f"commands now run on a thread, because {error}")
+                self._report("")
+                text = f"commands now run on a thread, because {error}"
+                self._replica.set_problem(Problem(ProblemKind.CHILD_PROCESS, text))
                 self._thread = self._create_thread()
                 self._cancel_job()
                 await self._template.close()

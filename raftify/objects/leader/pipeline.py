@@ -24,7 +24,8 @@ usable. On a follower and at the end of the term, the queued requests fail with 
 callers go to the next leader.
 
 The pipeline checks the time limit of each command, by default 5 s. After the limit, it drops the
-whole batch and executes it again. The slow command then gets CommandFailed without running.
+whole batch and executes it again. The slow command then gets CommandFailed without running. If
+executions fail or wait without a command as the cause, `Watchdog` reports it.
 
 Invariants:
 
@@ -70,6 +71,7 @@ from raftify.objects.jobs.survival import SurvivalReports
 from raftify.objects.leader.executor import IDLE, Batch, ExecutorJob, Request
 from raftify.objects.leader.shapes import ShapeSwitch
 from raftify.objects.leader.threads import Runner
+from raftify.objects.leader.watchdog import Watchdog
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import split_call
@@ -147,6 +149,7 @@ class Pipeline:
         self._replica = raft.state_machine()
         self._definition = definition
         self._runner = runner
+        self._watchdog = Watchdog(self._replica, runner, logger)
         self._clocks = clocks
         self._starts_jobs = starts_jobs
         self._logger = logger
@@ -182,6 +185,7 @@ class Pipeline:
 
     def close(self) -> None:
         """End the timers, also the time limit of a running job. The node has stopped."""
+        self._watchdog.close()
         for handle in (self._job, *self._warning_ends.values()):
             if handle is not None:
                 handle.cancel()
@@ -398,13 +402,13 @@ class Pipeline:
         )
         future = self._job = self._runner.run(job)
         self._time_limit = _TimeLimit(self._definition, self._runner, future, requests)
+        self._watchdog.watch(future, requests)
         await asyncio.wait([future])  # the job and its time limit continue if `lead` is cancelled
         if future.cancelled():
             return None
         try:
             return future.result()
-        except StorageError as error:
-            self._logger.warning("cannot execute commands: %s", error)
+        except StorageError:  # the watchdog logs it
             return None
 
     async def _reset(self) -> None:

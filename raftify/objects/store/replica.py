@@ -96,6 +96,10 @@ class Replica(PersistentStateMachine):
         shape = [Problem(ProblemKind.SHAPE, text)] if (text := self.shape_problem()) else []
         return [*shape, *self._problems.values()]
 
+    @property
+    def can_lead(self) -> bool:
+        return self.is_usable and all(kind != ProblemKind.COMMANDS for kind, _ in self._problems)
+
     # -- for the member ---------------------------------------------------------------------
 
     def reader(self) -> StoreReader:

@@ -53,7 +53,9 @@ class ProblemKind(StrEnum):
     LARGE_FIELD = "large field"
     #: The thread of a call that has exceeded its time limit still runs.
     THREAD = "thread"
-    #: The leader cannot use a child process for commands.
+    #: The member cannot execute commands. As the leader, it transfers its role.
+    COMMANDS = "commands"
+    #: A thread runs the commands, because no child process can import the member's code.
     CHILD_PROCESS = "child process"
     PAUSED_JOBS = "pause of jobs"
     LATE_JOBS = "late jobs"
@@ -98,6 +100,7 @@ KINDS_OF_STATE_MACHINES: Final = frozenset(
         ProblemKind.SHAPE_OF_DICT,
         ProblemKind.LARGE_FIELD,
         ProblemKind.THREAD,
+        ProblemKind.COMMANDS,
         ProblemKind.CHILD_PROCESS,
         ProblemKind.PAUSED_JOBS,
         ProblemKind.LATE_JOBS,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from tests.objects.leader.hazards import Hazards
 from tests.objects.leader.single import single
 from tests.support.programs import needs_proc, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+from tests.support.simulation import until
 from tests.support.states import stored_job
 
 pytestmark = [pytest.mark.real, needs_proc, pytest.mark.asyncio(loop_scope="module")]
@@ -126,6 +128,7 @@ async def test_failed_starts_are_reported_and_repeated_with_growing_delays(
         times.append(asyncio.get_running_loop().time())
         if len(times) > 3:
             assert "no memory" in str(node.raft.state_machine().problems)
+            assert not node.raft.state_machine().can_lead
             return await fork(template)
         raise OSError("no memory")
 
@@ -177,3 +180,20 @@ async def test_a_bad_record_makes_the_member_rebuild_and_the_child_use_the_new_f
         Path(f"/proc/{processes[0]}/maps").read_text
     )
     assert await node.call(Hazards.process) == processes
+
+
+@pytest.mark.long  # the member reports the problem after three seconds
+async def test_a_child_without_descriptors_is_reported_and_continues_later(
+    node: Node[Hazards],
+) -> None:
+    replica, count = node.raft.state_machine(), await node.call(Hazards.add)
+    child, _, _ = await node.call(Hazards.process)
+    limits = resource.prlimit(child, resource.RLIMIT_NOFILE)
+    resource.prlimit(child, resource.RLIMIT_NOFILE, (3, limits[1]))
+    replica.damage = "a test"  # the child must open a new file
+    await until(lambda: replica.is_usable, 20)
+    call = asyncio.ensure_future(node.with_options(timeout=60).call(Hazards.add))
+    await until(lambda: "ulimit -n" in str(node.raft.metrics().problems), 30)
+    resource.prlimit(child, resource.RLIMIT_NOFILE, limits)
+    assert await call == count + 1
+    assert replica.can_lead

@@ -22,7 +22,7 @@ Queries wait while the verdict is not TRUSTED. Three other facts are recorded be
 - Damage makes the queries of the state machine fail, unless the verdict keeps them waiting. The
   queries of a `Service` wait only for the verdict. A persistent state that differs from the
   majority also counts as damaged.
-- A lack of disk space makes only `may_lead` False.
+- A lack of disk space, or `can_lead` of the state machine, makes only `may_lead` False.
 - An interrupted `apply` or `restore` makes `check_intact` raise, and `may_checkpoint` False.
 
 Example: node 2 begins a snapshot at index 7. While the file is being written, node 2 learns that
@@ -110,8 +110,8 @@ class StateCondition:
     @property
     def may_lead(self) -> bool:
         """True if the state is correct and can change, so that this node could serve as leader."""
-        is_usable = self._persistent is None or self._persistent.is_usable
-        return self._verdict is StateVerdict.TRUSTED and is_usable
+        can_lead = self._persistent is None or self._persistent.can_lead
+        return self._verdict is StateVerdict.TRUSTED and can_lead
 
     @property
     def verdict(self) -> StateVerdict:

@@ -13,10 +13,11 @@ machine deletes the checkpoint and opens its files, and the node continues with 
 now crashes, the next start finds no checkpoint. It resets the state machine, and `load_state`
 restores the latest snapshot.
 
-While the node runs, each tick asks whether the state machine has reported damaged files or a full
-disk. In both cases, a leader tries to transfer its leadership. The tick also wakes the applier,
-which rebuilds a damaged state. The wait for disk space is in `StateMachineRunner`. After each
-check of the log directory, the state machine can check that its own files are still in place.
+While the node runs, each tick asks whether the state machine can lead. It cannot with damaged files
+or a full disk, for example. A leader then tries to transfer its leadership to a voter that is
+ready. The tick also wakes the applier, which rebuilds a damaged state. The wait for disk space is
+in `StateMachineRunner`. After each check of the log directory, the state machine can check that its
+own files are still in place.
 
 Invariants:
 
@@ -152,14 +153,20 @@ class PersistentState:
         self._state.conf_applied_index = index
 
     def on_tick(self) -> None:
-        """If the files are damaged or their disk is full, wake the applier, and try a transfer."""
+        """Wake the applier for damaged files. Transfer the leadership if this node cannot lead."""
         machine = self._runner.persistent
-        if machine is None or machine.is_usable:
+        if machine is None:
             return
-        self._applier.wake()
-        if self._state.is_leader and (self._transferring is None or self._transferring.done()):
-            self._transferring = asyncio.create_task(self._transfer.transfer_unless_recent())
-            self._context.background.add(self._transferring, "transfer leadership")
+        if not machine.is_usable:
+            self._applier.wake()
+        must_leave = self._state.is_leader and not machine.can_lead
+        if must_leave and (self._transferring is None or self._transferring.done()):
+            transfer = self._transfer
+            # If all members have the same problem, a transfer would only fail more calls.
+            if ready := set(filter(transfer.is_ready, transfer.active_voters())):
+                attempt = transfer.transfer_unless_recent(among=ready)
+                self._transferring = asyncio.create_task(attempt)
+                self._context.background.add(self._transferring, "transfer leadership")
 
     def check_files(self) -> None:
         """Start the state machine's `check_files`, unless the last call still waits for the thread.

@@ -1,0 +1,70 @@
+"""A leader that cannot execute commands reports it, and transfers its role."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftify.errors import StorageError
+from raftify.raft.wire.problem import ProblemKind
+from tests.objects.leader.ledger import Ledger, roles_with_sessions
+from tests.support.states import Members, SimulatedRunner, replicated
+
+
+def break_executors(monkeypatch: pytest.MonkeyPatch, nodes: list[Any], how: str) -> None:
+    """Let each job of these nodes end as `how` says, for as long as the node is in the list."""
+    run = SimulatedRunner.run
+
+    def broken(runner: SimulatedRunner, job: Any) -> Any:
+        if not any(runner._replica is node.machine for node in nodes):
+            return run(runner, job)
+        future = asyncio.get_running_loop().create_future()
+        if how == "raises":
+            future.set_exception(StorageError("Too many open files"))
+        elif how == "ends":
+            future.cancel()
+        return future
+
+    monkeypatch.setattr(SimulatedRunner, "run", broken)
+
+
+def problem_of(node: Any) -> str:
+    problems = node.raft.metrics().problems
+    return "".join(p.text for p in problems if p.kind is ProblemKind.COMMANDS and not p.is_warning)
+
+
+@pytest.mark.parametrize(
+    ("how", "cause"),
+    [("raises", "Too many open files"), ("ends", "process ends"), ("waits", "does not begin")],
+)
+@replicated(Ledger, proposal_timeout=20)
+async def test_a_leader_that_cannot_execute_commands_reports_it_and_hands_over(
+    members: Members, monkeypatch: pytest.MonkeyPatch, how: str, cause: str
+) -> None:
+    leader, follower, _ = await roles_with_sessions(members)
+    break_executors(monkeypatch, [leader], how)
+    assert await members.call(follower, Ledger.deposit, 1) == 1
+    assert not leader.leads
+    await members.cluster.until(lambda: cause in problem_of(leader))
+    await asyncio.sleep(40)  # virtual time
+    assert bool(problem_of(leader)) == (how == "waits")  # that job still has no result
+
+
+@replicated(Ledger, proposal_timeout=60)
+async def test_the_leadership_stays_if_no_member_can_execute_commands(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    broken = await roles_with_sessions(members)
+    term = broken[0].raft.metrics().term
+    break_executors(monkeypatch, broken, "raises")
+    call = asyncio.create_task(members.call(broken[1], Ledger.deposit, 1))
+    await asyncio.sleep(30)  # virtual time
+    leader = await members.cluster.leader()
+    assert all(map(problem_of, broken))
+    assert leader.raft.metrics().term == term + 2
+    broken.clear()
+    assert await call == 1
+    await asyncio.sleep(1.5)  # the node looks for problems once a second
+    assert not problem_of(leader)
