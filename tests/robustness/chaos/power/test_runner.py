@@ -13,7 +13,6 @@ import pytest
 
 from examples.support.children import TOP
 from tests.robustness.chaos.power.faults import flip_bit
-from tests.robustness.chaos.power.layers import LAYERS
 
 
 def run_chaos(results: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -26,10 +25,12 @@ def run_chaos(results: Path, *arguments: str) -> subprocess.CompletedProcess[str
 @pytest.mark.real
 @pytest.mark.long
 @pytest.mark.timeout(180)
-@pytest.mark.parametrize("layer", LAYERS)
-def test_acknowledged_writes_survive_a_power_cut_of_all_members(layer: str, tmp_path: Path) -> None:
-    """Three real processes lose all data that they have not synced. It needs root and /dev/fuse."""
-    result = run_chaos(tmp_path, "--layers", layer, "--only", "power cut of all: writes")
+def test_acknowledged_writes_survive_a_power_cut_of_all_members(tmp_path: Path) -> None:
+    """Three real processes lose all data that they have not synced. It needs root and /dev/fuse.
+
+    All layers use the same log. `make soak KIND=chaos` tests each of them.
+    """
+    result = run_chaos(tmp_path, "--layers", "objects", "--only", "power cut of all: writes")
     if result.returncode == 2 and "cannot test power cuts" in result.stdout:
         pytest.skip(result.stdout.strip())
     assert result.returncode == 0, result.stdout + result.stderr
