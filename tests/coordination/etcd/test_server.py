@@ -428,6 +428,8 @@ async def test_large_watches_leave_room_for_others(
     streams = [server.call("Watch") for _ in range(3)]
     refused = [(await create(s, key=bytes(1024))).canceled for s in streams for _ in range(3)]
     assert refused == [False, False, True] * 2 + [True] * 3
+    other = grpc.aio.insecure_channel(server.address, [("grpc.use_local_subchannel_pool", 1)])
+    server.channel = await server.stack.enter_async_context(other)
     await server.watch()
 
 
