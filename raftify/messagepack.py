@@ -60,7 +60,9 @@ def measure(data: bytes, limit: int) -> Measurement:
     extensions: dict[int, int] = {}
     # The innermost open container: its unread values (two for each entry of a map), whether it is a
     # map, and its integer keys so far. `outer` has the same for the containers around it.
-    left, is_map, int_keys = 1, False, 0
+    left = 1
+    is_map = False
+    int_keys = 0
     outer: list[tuple[int, bool, int]] = []
     try:
         while left or outer:
@@ -89,7 +91,8 @@ def measure(data: bytes, limit: int) -> Measurement:
                 at += length
             else:
                 outer.append((left, is_map, int_keys))
-                is_map, int_keys = code < 0x90 or code >= 0xDE, 0
+                is_map = code < 0x90 or code >= 0xDE
+                int_keys = 0
                 if is_map:
                     entries += length
                     left = 2 * length

@@ -69,7 +69,8 @@ def with_causes(
     serious = {i: cause.kind for i, cause in causes.items() if not cause.is_warning}
 
     def is_explained(problem: Problem) -> bool:
-        i, kind = problem.node_id, problem.kind
+        i = problem.node_id
+        kind = problem.kind
         if kind in _LAGGING:
             return i in serious or serious.get(leader_id) in _DELAYS_MESSAGES
         if kind in (ProblemKind.NO_ANSWER, ProblemKind.UNREACHABLE):

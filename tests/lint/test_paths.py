@@ -156,9 +156,10 @@ def test_only_a_node_refuses_a_working_directory_that_is_not_utf8(
     (home / NOT_UTF8).mkdir()
     monkeypatch.chdir(home / NOT_UTF8)
     Config()
-    for use in (lambda: ARGUMENTS["Node(data_dir)"]("data"), LmdbStorage.create):
-        with pytest.raises(ConfigError, match="is not UTF-8"):
-            use()
+    with pytest.raises(ConfigError, match="is not UTF-8"):
+        ARGUMENTS["Node(data_dir)"]("data")
+    with pytest.raises(ConfigError, match="is not UTF-8"):
+        LmdbStorage.create()
 
 
 def _path_options(parser: argparse.ArgumentParser) -> Iterator[tuple[Any, argparse.Action]]:
