@@ -351,7 +351,7 @@ class Terms(Tally):
 @simulated(1, machine=Terms)
 async def test_a_replay_gives_each_entry_its_own_term(cluster: SimulatedCluster) -> None:
     node, terms = await cluster.leader(), []
-    for _ in range(3):
+    for _ in range(5):
         await node.raft.propose(b"a")
         terms.append(str(node.runtime.state.term))
         assert tally(node).order == terms
