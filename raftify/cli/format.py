@@ -45,6 +45,7 @@ from raftify.raft.wire.records import (
     BlockMachines,
     CompareStates,
     CorrectState,
+    RebuildStates,
     ReserveId,
     SetAddresses,
     SetFeatureLevel,
@@ -289,10 +290,14 @@ def _view_command(entry: Entry) -> EntryView:
             content = {"command": "set_feature_level", "level": level}
         case None:
             raise MalformedMessage("a command of a newer release of raftify")
-        case CompareStates():
-            text, content = "compare the states of the members", {"command": "compare_states"}
-        case CorrectState(index, digest):
-            text = f"the correct state at index {index} has digest {digest.hex()}"
+        case CompareStates(is_position):
+            text = f"compare the {'positions' if is_position else 'states'} of the members"
+            content = {"command": "compare_states"}
+        case RebuildStates():
+            text, content = "build the states of the members again", {"command": "rebuild_states"}
+        case CorrectState(index, digest, is_position=is_position):
+            kind = "position" if is_position else "digest"
+            text = f"the correct state at index {index} has {kind} {digest.hex()}"
             content = {"command": "correct_state", "index": index, "digest": digest.hex()}
     return EntryView("internal", text, content)
 

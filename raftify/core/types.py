@@ -212,11 +212,12 @@ class Message:
     `reject_hint` is the index at which the leader should continue to look for a matching entry.
     `request_snapshot` is the minimum index of a requested snapshot.
 
-    raft-rs lacks the last four fields. The driver sets them in responses (decisions 20 and 25).
+    raft-rs lacks the last five fields. The driver sets them in responses (decisions 20, 23, 25).
     `available_bytes` is the sender's space for entries, or None if it has no limit.
     `reserve_bytes` is its further space for entries that may use the reserve.
     `pause_appends` asks the leader to send no append in reply to a heartbeat response.
-    `lacks_state` says that the sender's state machine has not restored its first snapshot yet.
+    `applied` is the last entry that the sender's state machine has applied.
+    `disputes_state` asks the leader to compare the states of the members.
     """
 
     msg_type: MessageType = MessageType.HUP
@@ -237,4 +238,5 @@ class Message:
     available_bytes: int | None = None
     pause_appends: bool = False
     reserve_bytes: int = 0
-    lacks_state: bool = False
+    applied: int = 0
+    disputes_state: bool = False

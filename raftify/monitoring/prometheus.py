@@ -61,7 +61,7 @@ METRICS: Final = {
     "event_loop_delay_seconds": "The typical delay of a timer in the last seconds.",
     "degraded": "1 while the node finds the member peer_id degraded in this kind.",
     "diverged": "1 while the state of the node is wrong, and waits for its replacement.",
-    "state_differences_total": "Comparisons in which the node, as the leader, found a difference.",
+    "state_differences_total": "Differences between members' states that the node has found.",
     "last_backup_timestamp_seconds": "When this process last sent a complete backup, or 0.",
     "call_errors_total": "Failed calls, with the labels call (write or read) and error.",
     "problem": "1 while the node reports a problem of this kind.",

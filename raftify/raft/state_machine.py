@@ -309,6 +309,14 @@ class PersistentStateMachine(StreamingStateMachine):
     #: True from a comparison that has found a difference until the repair. The node sets it. Code
     #: that reads the state outside of a query must then wait with `Raft.read_index`.
     is_wrong: bool = False
+    #: For a program that computes its entries on the leader: a few bytes that identify the last
+    #: entry that has changed the state. They must sort in the order of these entries. A new leader
+    #: then gives no read index, and so does not call `on_leader_change`, until it has compared its
+    #: position with those of the other voters. b"" turns this check off.
+    position: bytes = b""
+    #: `apply` sets it to `entry_index` before it rejects an entry that the leader cannot have
+    #: computed on this state. The node then holds its reads, and the members compare `position`.
+    disputed_index: int = 0
 
     @property
     def is_usable(self) -> bool:

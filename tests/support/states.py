@@ -205,6 +205,11 @@ def all_records(replica: Replica) -> dict[bytes, bytes]:
         return dict(reader.scan(b"\0", b"\xff"))
 
 
+def replace_records(replica: Replica, records: dict[bytes, bytes]) -> None:
+    """Give a member other records. They are consistent, so no check of its own store fails."""
+    replica._fill([sorted(records.items())])
+
+
 def set_wall_clock(node: SimulatedNode[Any], error: float) -> None:
     """Make the wall clock wrong by `error` seconds, until the next start of `node`."""
     vars(node.runtime)["wall_clock_offset"] = error

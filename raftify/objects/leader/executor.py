@@ -240,7 +240,8 @@ class Executor:
                 self._pending = []
             # Take the applied id from the same snapshot as the records. With a newer id, the
             # overlay would drop changes that this snapshot does not have.
-            head = self._trim(read_head(reader))
+            applied = read_head(reader)
+            head = self._trim(applied)
             view = Overlay(reader)
             for pending in self._pending:
                 for transaction in pending.transactions:
@@ -255,6 +256,7 @@ class Executor:
             self.position = IDLE
             reader.close()
         if entry is not None:
+            entry.applied = applied.id
             self._pending.append(entry)
             batch.entry = msgpack.encode(entry)
         return batch

@@ -19,9 +19,9 @@ overlay, and runs the requests again. The callers notice only a delay.
 
 `lead` runs for one term. Commands wait until the store has the UID of the cluster and the
 description of this leader's class. `shapes.py` decides whether the leader stores it, transfers its
-role, or refuses the commands. They also wait during a leader transfer, and while the store is not
-usable. On a follower and at the end of the term, the queued requests fail with NotLeader, so their
-callers go to the next leader.
+role, or refuses the commands. They also wait during a leader transfer, while the store is not
+usable, and while the members compare their positions. On a follower and at the end of the term, the
+queued requests fail with NotLeader, so their callers go to the next leader.
 
 The pipeline checks the time limit of each command, by default 5 s. After the limit, it drops the
 whole batch and executes it again. The slow command then gets CommandFailed without running. If
@@ -270,7 +270,7 @@ class Pipeline:
         try:
             if self._job is not None:
                 await asyncio.wait([self._job])  # an execution of an earlier term may still run
-            await self._wait_for_store()
+            await self._wait_for_store(leadership)
             membership = self._raft.metrics().membership
             self._cluster_uid, self._restore_id = membership.cluster_uid, membership.restore_id
             self._elapsed_offset = self._replica.head.elapsed - self._clocks()[1]
@@ -282,6 +282,7 @@ class Pipeline:
                 else:
                     await self._start(leadership)
                 await self._reset()
+                await self._wait_for_store(leadership)
                 self.scheduler.wake()  # its last claim may have read changes that were refused
         finally:
             self.scheduler.cancel()
@@ -331,7 +332,7 @@ class Pipeline:
         """
         is_reset = True
         self._must_reset = False
-        while not self._must_reset and self._replica.is_usable:
+        while not self._must_reset and self._replica.is_usable and leadership.is_confirmed:
             # The role is checked, because `lead` is cancelled only a moment after a transfer ends.
             has_work = self._queue or self._steps
             if not has_work or len(self._appended) >= _MAX_ENTRIES or not self._raft.is_leader():
@@ -420,16 +421,19 @@ class Pipeline:
             await asyncio.sleep(_RESET_DELAY)  # a lasting failure must not cause a busy loop
         self._requeue_refused()
         self._appended = []
-        await self._wait_for_store()
 
     def _requeue_refused(self) -> None:
         for appended in reversed(self._appended):
             if appended.is_refused:
                 self._put_back(appended.calls)
 
-    async def _wait_for_store(self) -> None:
-        """Wait while the store is rebuilt or lacks space. Meanwhile, layer 1 transfers the role."""
-        while not self._replica.is_usable:  # noqa: ASYNC110 - another thread changes it
+    async def _wait_for_store(self, leadership: Leadership) -> None:
+        """Wait while the store is rebuilt, lacks space, or is compared with the other members.
+
+        In the first two cases, layer 1 transfers the role meanwhile.
+        """
+        # Another thread changes `is_usable`, so there is no event to wait for.
+        while not (self._replica.is_usable and leadership.is_confirmed):  # noqa: ASYNC110
             await asyncio.sleep(_CHECK_INTERVAL)
 
     # -- append and answer ------------------------------------------------------------------

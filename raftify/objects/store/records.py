@@ -146,12 +146,25 @@ class ChangeEntry(Struct, array_like=True):
     """A batch of transactions. It takes effect only if `base` is the id of the stored `Head`.
 
     The store applies `transactions` in their order, then `sessions`, and then it stores `head`.
+
+    Attributes:
+        applied: the id of the `Head` in the leader's store when it computed this entry. The entries
+            after it, up to `base`, were still being replicated.
     """
 
     base: EntryId
     head: Head
     transactions: list[LoggedTransaction]
     sessions: Changes
+    applied: EntryId = (0, 0)
+
+    def follows_refused_entry(self, head: Head) -> bool:
+        """Return True if the loss of an entry in replication explains why `base` is not `head`.
+
+        Otherwise the leader and this member disagree about the entries that count. Below `applied`,
+        the member lacks an entry that the leader has accepted. Above `base`, the leader lacks one.
+        """
+        return self.applied <= head.id < self.base
 
 
 _decode_head: Final = msgpack.Decoder(Head).decode

@@ -8,7 +8,8 @@ entry, and a restart runs no command again.
 could otherwise write any record. And the entry must have been computed on the current state. For
 example, the last accepted entry has the id (3, 6), which is stored in the `Head`. The next entry
 was computed on (3, 7), which was lost. So each member rejects it with RejectEntry, and changes
-nothing.
+nothing. If no lost entry explains the other base, this member or the leader has a wrong state. The
+replica then sets `disputed_index`, and layer 1 finds the wrong member (`PositionCheck`).
 
 After an accepted entry, the replica updates its copies of the head and of the stored shape, and
 calls `on_applied`, from which the watches get their changes.
@@ -100,6 +101,11 @@ class Replica(PersistentStateMachine):
     def can_lead(self) -> bool:
         return self.is_usable and all(kind != ProblemKind.COMMANDS for kind, _ in self._problems)
 
+    @property
+    def position(self) -> bytes:  # type: ignore[override]
+        head = self.head
+        return b"".join(number.to_bytes(8) for number in (head.revision, *head.id))
+
     # -- for the member ---------------------------------------------------------------------
 
     def reader(self) -> StoreReader:
@@ -137,6 +143,8 @@ class Replica(PersistentStateMachine):
         entry = _decode_entry(data)
         previous = self.head
         if entry.base != previous.id:
+            if not entry.follows_refused_entry(previous):
+                self.disputed_index = self.entry_index
             raise RejectEntry("the entry was computed on another state")
         changes = [transaction.changes for transaction in entry.transactions]
         self.records.write(*changes, entry.sessions, Changes({HEAD: msgpack.encode(entry.head)}))

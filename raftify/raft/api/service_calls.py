@@ -63,6 +63,14 @@ class Leadership:
         return self._node.quota.available_for_entries()
 
     @property
+    def is_confirmed(self) -> bool:
+        """False while the members compare `PersistentStateMachine.position`.
+
+        This node's state may be wrong then, so compute no entry on it.
+        """
+        return self._node.positions.is_confirmed
+
+    @property
     def is_transferring(self) -> bool:
         """True while this node transfers its leadership or stops. `append` may be refused then.
 

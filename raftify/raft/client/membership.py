@@ -441,10 +441,10 @@ class MembershipChanges(ABC):
         return membership
 
     async def wait_for_member(self, node_id: int, *, timeout: float | None = None) -> int:
-        """Wait until member `node_id` has all entries that are committed now; return their index.
+        """Wait until member `node_id` has applied all entries that are committed now.
 
-        A new member must also have restored its first snapshot. Like the membership changes, this
-        call needs the role of an administrator.
+        Returns the index of the last one. Like the membership changes, this call needs the role of
+        an administrator.
 
         Raises:
             ConfChangeRejected: the node is not a member.

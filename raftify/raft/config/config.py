@@ -150,7 +150,7 @@ class Config:
             Older ones are deleted, even if fewer than `snapshot_keep_entries` remain.
         state_check_interval: time between two comparisons of the members' states, if the state
             machine implements `digest`. 0 disables the comparisons. The data of a `State` class is
-            compared more rarely if it is large.
+            compared more rarely if it is large, and earlier after a leader change.
         accept_state_difference_until: lets a node continue after a StateDiverged error, if the
             difference is intended. Set it to the log index that the error names. Up to this index,
             the state of the node may differ from the state that the members agreed on. A later

@@ -66,6 +66,7 @@ from raftify.raft.config import Config
 from raftify.raft.latency import Latencies
 from raftify.raft.node.apply.applier import Applier
 from raftify.raft.node.apply.persistence import PersistentState
+from raftify.raft.node.apply.position_check import PositionCheck
 from raftify.raft.node.apply.reads import ReadBatcher
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
@@ -262,6 +263,7 @@ class RaftNode(Generic[Machine_co]):
         transfer = self.transfer = LeaderTransfer(context)
         self.automatic_transfer = AutomaticTransfer(context, transfer)
         self._comparison = StateComparison(context, runner, self._applier, leader, transfer)
+        self.positions = PositionCheck(context, runner, self._comparison)
         self._persistent = PersistentState(context, runner, self._applier, transfer)
         self._turns = SnapshotTurns(context, runner, leader, transfer)
         self._snapshots = SnapshotManager(context, runner, self.quota, self._turns)
@@ -336,6 +338,7 @@ class RaftNode(Generic[Machine_co]):
             turns=self._turns,
             backups=BackupSource(context, self._runner, self._snapshots, self.leader),
             comparison=self._comparison,
+            positions=self.positions,
             discovery=discovery,
             report=self.report,
         )
@@ -520,6 +523,8 @@ class RaftNode(Generic[Machine_co]):
             "ticker": run_ticker(self.config.tick_interval, on_tick, self._probes.on_delay),
             "finder": run_ticker(_FINDER_INTERVAL, (self._finder.on_tick,)),
         }
+        if self.positions.is_enabled:
+            coroutines["positions"] = self.positions.run()
         if self.quota.is_enabled:
             coroutines["quota"] = self.quota.run(self.transfer)
         check = self.storage.directory_check()
@@ -655,6 +660,7 @@ class RaftNode(Generic[Machine_co]):
 
     def _on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
         self.state.applied = entries[-1].index
+        self._comparison.on_applied()
         self._requests.on_applied(entries, results)
         self._snapshots.on_applied(entries)
         self.state.notify()

@@ -290,7 +290,8 @@ def add_message(batch: pb.MessageBatch, message: Message) -> pb.RawMessage:
         available_bytes=message.available_bytes,
         pause_appends=message.pause_appends,
         reserve_bytes=message.reserve_bytes,
-        lacks_state=message.lacks_state,
+        applied=message.applied,
+        disputes_state=message.disputes_state,
     )
     setattr(wire, "from", message.from_)
     if message.snapshot is not None:
@@ -325,7 +326,8 @@ def message_from_wire(wire: pb.RawMessage) -> Message:
         available_bytes=wire.available_bytes if wire.HasField("available_bytes") else None,
         pause_appends=wire.pause_appends,
         reserve_bytes=wire.reserve_bytes,
-        lacks_state=wire.lacks_state,
+        applied=wire.applied,
+        disputes_state=wire.disputes_state,
     )
 
 

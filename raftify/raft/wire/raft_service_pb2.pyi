@@ -11,7 +11,7 @@ class Empty(_message.Message):
     def __init__(self) -> None: ...
 
 class RawMessage(_message.Message):
-    __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends", "reserve_bytes", "lacks_state")
+    __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends", "reserve_bytes", "applied", "disputes_state")
     MSG_TYPE_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
@@ -30,7 +30,8 @@ class RawMessage(_message.Message):
     AVAILABLE_BYTES_FIELD_NUMBER: _ClassVar[int]
     PAUSE_APPENDS_FIELD_NUMBER: _ClassVar[int]
     RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
-    LACKS_STATE_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    DISPUTES_STATE_FIELD_NUMBER: _ClassVar[int]
     msg_type: _eraftpb_pb2.MessageType
     to: int
     term: int
@@ -48,8 +49,9 @@ class RawMessage(_message.Message):
     available_bytes: int
     pause_appends: bool
     reserve_bytes: int
-    lacks_state: bool
-    def __init__(self, msg_type: _Optional[_Union[_eraftpb_pb2.MessageType, str]] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., entries: _Optional[_Iterable[bytes]] = ..., commit: _Optional[int] = ..., snapshot: _Optional[_Union[_eraftpb_pb2.Snapshot, _Mapping]] = ..., reject: bool = ..., reject_hint: _Optional[int] = ..., context: _Optional[bytes] = ..., request_snapshot: _Optional[int] = ..., commit_term: _Optional[int] = ..., priority: _Optional[int] = ..., available_bytes: _Optional[int] = ..., pause_appends: bool = ..., reserve_bytes: _Optional[int] = ..., lacks_state: bool = ..., **kwargs) -> None: ...
+    applied: int
+    disputes_state: bool
+    def __init__(self, msg_type: _Optional[_Union[_eraftpb_pb2.MessageType, str]] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., entries: _Optional[_Iterable[bytes]] = ..., commit: _Optional[int] = ..., snapshot: _Optional[_Union[_eraftpb_pb2.Snapshot, _Mapping]] = ..., reject: bool = ..., reject_hint: _Optional[int] = ..., context: _Optional[bytes] = ..., request_snapshot: _Optional[int] = ..., commit_term: _Optional[int] = ..., priority: _Optional[int] = ..., available_bytes: _Optional[int] = ..., pause_appends: bool = ..., reserve_bytes: _Optional[int] = ..., applied: _Optional[int] = ..., disputes_state: bool = ..., **kwargs) -> None: ...
 
 class MessageBatch(_message.Message):
     __slots__ = ("messages", "crc32", "piece", "is_last_piece")
@@ -160,20 +162,22 @@ class Membership(_message.Message):
     def __init__(self, index: _Optional[int] = ..., conf_state: _Optional[_Union[_eraftpb_pb2.ConfState, _Mapping]] = ..., peers: _Optional[_Iterable[_Union[Peer, _Mapping]]] = ..., reservations: _Optional[_Iterable[_Union[Reservation, _Mapping]]] = ..., max_id: _Optional[int] = ..., cluster_uid: _Optional[str] = ..., predecessor_uids: _Optional[_Iterable[str]] = ..., feature_level: _Optional[int] = ..., blocked_names: _Optional[_Iterable[str]] = ..., restore_id: _Optional[str] = ..., random_uid: _Optional[str] = ...) -> None: ...
 
 class InternalCommand(_message.Message):
-    __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "correct_state", "set_feature_level", "block_machines")
+    __slots__ = ("reserve_id_for", "set_addresses", "compare_states", "correct_state", "set_feature_level", "block_machines", "rebuild_states")
     RESERVE_ID_FOR_FIELD_NUMBER: _ClassVar[int]
     SET_ADDRESSES_FIELD_NUMBER: _ClassVar[int]
     COMPARE_STATES_FIELD_NUMBER: _ClassVar[int]
     CORRECT_STATE_FIELD_NUMBER: _ClassVar[int]
     SET_FEATURE_LEVEL_FIELD_NUMBER: _ClassVar[int]
     BLOCK_MACHINES_FIELD_NUMBER: _ClassVar[int]
+    REBUILD_STATES_FIELD_NUMBER: _ClassVar[int]
     reserve_id_for: str
     set_addresses: PeerList
-    compare_states: Empty
+    compare_states: CompareStates
     correct_state: CorrectState
     set_feature_level: int
     block_machines: MachineNames
-    def __init__(self, reserve_id_for: _Optional[str] = ..., set_addresses: _Optional[_Union[PeerList, _Mapping]] = ..., compare_states: _Optional[_Union[Empty, _Mapping]] = ..., correct_state: _Optional[_Union[CorrectState, _Mapping]] = ..., set_feature_level: _Optional[int] = ..., block_machines: _Optional[_Union[MachineNames, _Mapping]] = ...) -> None: ...
+    rebuild_states: Empty
+    def __init__(self, reserve_id_for: _Optional[str] = ..., set_addresses: _Optional[_Union[PeerList, _Mapping]] = ..., compare_states: _Optional[_Union[CompareStates, _Mapping]] = ..., correct_state: _Optional[_Union[CorrectState, _Mapping]] = ..., set_feature_level: _Optional[int] = ..., block_machines: _Optional[_Union[MachineNames, _Mapping]] = ..., rebuild_states: _Optional[_Union[Empty, _Mapping]] = ...) -> None: ...
 
 class SessionTable(_message.Message):
     __slots__ = ("time", "elapsed", "sessions", "cluster", "recoveries")
@@ -223,15 +227,23 @@ class MachineNames(_message.Message):
     unblock: bool
     def __init__(self, names: _Optional[_Iterable[str]] = ..., unblock: bool = ...) -> None: ...
 
+class CompareStates(_message.Message):
+    __slots__ = ("is_position",)
+    IS_POSITION_FIELD_NUMBER: _ClassVar[int]
+    is_position: bool
+    def __init__(self, is_position: bool = ...) -> None: ...
+
 class CorrectState(_message.Message):
-    __slots__ = ("index", "digest", "install_snapshot")
+    __slots__ = ("index", "digest", "install_snapshot", "is_position")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     INSTALL_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
+    IS_POSITION_FIELD_NUMBER: _ClassVar[int]
     index: int
     digest: bytes
     install_snapshot: bool
-    def __init__(self, index: _Optional[int] = ..., digest: _Optional[bytes] = ..., install_snapshot: bool = ...) -> None: ...
+    is_position: bool
+    def __init__(self, index: _Optional[int] = ..., digest: _Optional[bytes] = ..., install_snapshot: bool = ..., is_position: bool = ...) -> None: ...
 
 class PeerList(_message.Message):
     __slots__ = ("peers",)

@@ -125,7 +125,18 @@ class SetAddresses:
 
 @dataclass(frozen=True, slots=True)
 class CompareStates:
-    """Internal command: compute the digest of the state machine after this entry."""
+    """Internal command: compute the digest of the state machine after this entry.
+
+    Attributes:
+        is_position: `PersistentStateMachine.position` takes the place of the digest.
+    """
+
+    is_position: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RebuildStates:
+    """Internal command: build a persistent state again from the member's own snapshot and log."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,11 +148,13 @@ class CorrectState:
         install_snapshot: what a member with another digest does. False if a majority has the
             correct state: the member stops, or replaces the state of a `PersistentStateMachine`.
             True if no state has a majority: the member installs the leader's snapshot.
+        is_position: as in the `CompareStates`.
     """
 
     index: int
     digest: bytes
     install_snapshot: bool = False
+    is_position: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -160,7 +173,7 @@ class BlockMachines:
 
 
 #: Internal commands that concern the state machine.
-StateCommand = CompareStates | CorrectState
+StateCommand = CompareStates | CorrectState | RebuildStates
 #: A log entry for raftify itself, not for the state machine. A node that cannot decode it stops, so
 #: each new command needs a new feature level (decision 0022).
 InternalCommand = ReserveId | SetAddresses | SetFeatureLevel | BlockMachines | StateCommand
@@ -177,10 +190,17 @@ def encode_command(command: InternalCommand) -> bytes:
             wire = pb.InternalCommand(set_feature_level=level)
         case BlockMachines(names, unblock):
             wire = pb.InternalCommand(block_machines=pb.MachineNames(names=names, unblock=unblock))
-        case CompareStates():
-            wire = pb.InternalCommand(compare_states=pb.Empty())
-        case CorrectState(index, digest, install_snapshot):
-            correct = pb.CorrectState(index=index, digest=digest, install_snapshot=install_snapshot)
+        case CompareStates(is_position):
+            wire = pb.InternalCommand(compare_states=pb.CompareStates(is_position=is_position))
+        case RebuildStates():
+            wire = pb.InternalCommand(rebuild_states=pb.Empty())
+        case CorrectState(index, digest, install_snapshot, is_position):
+            correct = pb.CorrectState(
+                index=index,
+                digest=digest,
+                install_snapshot=install_snapshot,
+                is_position=is_position,
+            )
             wire = pb.InternalCommand(correct_state=correct)
     return wire.SerializeToString()
 
@@ -200,10 +220,14 @@ def decode_command(data: bytes) -> InternalCommand | None:
         case "block_machines":
             return BlockMachines(tuple(wire.block_machines.names), wire.block_machines.unblock)
         case "compare_states":
-            return CompareStates()
+            return CompareStates(wire.compare_states.is_position)
+        case "rebuild_states":
+            return RebuildStates()
         case "correct_state":
             correct = wire.correct_state
-            return CorrectState(correct.index, correct.digest, correct.install_snapshot)
+            return CorrectState(
+                correct.index, correct.digest, correct.install_snapshot, correct.is_position
+            )
         case "set_feature_level" if wire.set_feature_level <= MAX_FEATURE_LEVEL:
             return SetFeatureLevel(wire.set_feature_level)
         case _:

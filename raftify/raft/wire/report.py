@@ -275,7 +275,8 @@ class NodeReport(Metrics):
             the node is exported or polled, because that costs time in each batch.
         errors: for "write" and "read", the number of failed calls by the name of the exception.
         is_diverged: its state differs from that of the others, and is being replaced.
-        state_differences: comparisons in which this node, as the leader, found different states.
+        state_differences: comparisons in which this node, as the leader, found different states,
+            and disputes that it has begun because an entry was computed on another state.
         last_backup_time: the Unix time at which this process last sent a complete backup, or 0.
     """
 

@@ -94,6 +94,7 @@ async def test_a_clean_restart_reads_neither_the_snapshot_nor_the_log(
     await node.raft.make_snapshot()
     await members.put(b"b")
     await members.put(b"c")
+    await asyncio.sleep(2)  # virtual time, for the entries of the leader's first comparison
     elapsed = node.machine.entry_elapsed
     await node.stop()
     starting = asyncio.create_task(members.start(node))

@@ -76,7 +76,8 @@ messages = st.builds(
     available_bytes=st.none() | u64,
     reserve_bytes=u64,
     pause_appends=st.booleans(),
-    lacks_state=st.booleans(),
+    applied=u64,
+    disputes_state=st.booleans(),
 )
 
 

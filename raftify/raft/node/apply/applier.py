@@ -149,6 +149,11 @@ class Applier:
         return self._snapshot is not None
 
     @property
+    def is_disputed(self) -> bool:
+        """True if this member waits for a comparison, because it has disputed an entry."""
+        return self._condition.is_disputed
+
+    @property
     def is_behind(self) -> bool:
         """True if entries wait to be applied."""
         return self.applied < self._target and not self.expects_snapshot
@@ -408,13 +413,17 @@ async def read_log(storage: StableStorage, after: int, last: int) -> AsyncIterat
         await asyncio.sleep(0)  # a long log must not block the event loop
 
 
-def agreed_state(entry: Entry) -> CorrectState | None:
-    """Return the command in `entry` if it has a digest on which a majority has agreed."""
+def agreed_state(entry: Entry, *, needs_majority: bool = True) -> CorrectState | None:
+    """Return the command in `entry` if it has a digest on which a majority has agreed.
+
+    Args:
+        needs_majority: if False, also return a command with the digest of only the leader.
+    """
     if entry.context and not entry.entry_type and entry.context != EMPTY_PROPOSAL:
         with suppress(MalformedMessage):  # all nodes ignore such an entry
             command = decode_command(entry.context)
-            if isinstance(command, CorrectState) and not command.install_snapshot:
-                return command
+            if isinstance(command, CorrectState):
+                return None if needs_majority and command.install_snapshot else command
     return None
 
 

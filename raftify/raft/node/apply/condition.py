@@ -12,7 +12,9 @@ other change raises InvariantViolation.
 
     TRUSTED               -> UNCHECKED               `begin_check`, when the node starts
     UNCHECKED             -> TRUSTED                 `pass_check`
-    TRUSTED               -> DIFFERS_FROM_LEADER     `differ_from_leader`
+    TRUSTED               -> DISPUTED                `begin_dispute`
+    DISPUTED              -> TRUSTED                 `end_dispute`
+    TRUSTED, DISPUTED     -> DIFFERS_FROM_LEADER     `differ_from_leader`
     DIFFERS_FROM_LEADER   -> TRUSTED                 `trust_as_leader`
     any verdict           -> DIFFERS_FROM_MAJORITY   `differ_from_majority`
     any verdict           -> TRUSTED                 `replace_by_leader_snapshot`
@@ -20,7 +22,7 @@ other change raises InvariantViolation.
 Queries wait while the verdict is not TRUSTED. Three other facts are recorded beside the verdict:
 
 - Damage makes the queries of the state machine fail, unless the verdict keeps them waiting. The
-  queries of a `Service` wait only for the verdict. A persistent state that differs from the
+  queries of a `Service` wait for the rebuild. A persistent state that differs from the
   majority also counts as damaged.
 - A lack of disk space, or `can_lead` of the state machine, makes only `may_lead` False.
 - An interrupted `apply` or `restore` makes `check_intact` raise, and `may_checkpoint` False.
@@ -53,6 +55,9 @@ class StateVerdict(Enum):
     TRUSTED = auto()
     #: The node starts, and has not yet compared the loaded state with the stored digests.
     UNCHECKED = auto()
+    #: The state machine has rejected an entry that the leader has computed on another state. This
+    #: node or the leader is wrong. The node applies entries, and waits for a comparison.
+    DISPUTED = auto()
     #: The digests had no majority, so the leader's state counts, and this state differs from it.
     #: The node continues to apply entries while it requests the leader's snapshot.
     DIFFERS_FROM_LEADER = auto()
@@ -75,6 +80,9 @@ class StateCondition:
         self._verdict = StateVerdict.TRUSTED
         self._divergence: StateDiverged | None = None
         self._has_diverged_file = False
+        #: The term in which this node, as the leader, has passed `PositionCheck`. A rebuild resets
+        #: it to 0, because the new state can have another position.
+        self.confirmed_term = 0
         #: `apply` or `restore` has begun and not finished, so the state matches no log index.
         self._is_incomplete = False
         #: A wrong or damaged state was replaced since the latest snapshot began.
@@ -124,6 +132,10 @@ class StateCondition:
             StateVerdict.DIFFERS_FROM_LEADER,
             StateVerdict.DIFFERS_FROM_MAJORITY,
         )
+
+    @property
+    def is_disputed(self) -> bool:
+        return self._verdict is StateVerdict.DISPUTED
 
     @property
     def divergence(self) -> StateDiverged | None:
@@ -181,10 +193,21 @@ class StateCondition:
         """Record that the start has found no difference, or that the operator has accepted it."""
         self._change_verdict(StateVerdict.TRUSTED, StateVerdict.UNCHECKED)
 
+    def begin_dispute(self) -> None:
+        """Record that the state machine has disputed an entry."""
+        self._change_verdict(StateVerdict.DISPUTED, StateVerdict.TRUSTED)
+
+    def end_dispute(self) -> None:
+        """Record that a comparison after the disputed entry has confirmed this state."""
+        self._change_verdict(StateVerdict.TRUSTED, StateVerdict.DISPUTED)
+
     def differ_from_leader(self) -> None:
         """Record that the state differs from the leader's, in a comparison without a majority."""
         self._change_verdict(
-            StateVerdict.DIFFERS_FROM_LEADER, StateVerdict.TRUSTED, StateVerdict.DIFFERS_FROM_LEADER
+            StateVerdict.DIFFERS_FROM_LEADER,
+            StateVerdict.TRUSTED,
+            StateVerdict.DISPUTED,
+            StateVerdict.DIFFERS_FROM_LEADER,
         )
 
     def trust_as_leader(self) -> None:
@@ -253,8 +276,14 @@ class StateCondition:
         self._change_verdict(StateVerdict.TRUSTED, *StateVerdict)
         self.end_rebuild()
 
+    def request_rebuild(self, reason: str) -> None:
+        """Treat the files of a persistent state machine as damaged, so that they are rebuilt."""
+        assert self._persistent is not None
+        self._persistent.damage = self._persistent.damage or reason
+
     def end_rebuild(self) -> None:
         """Record that the files of a persistent state machine are new and complete."""
+        self.confirmed_term = 0
         if self._persistent is not None:
             self._persistent.damage = ""
 

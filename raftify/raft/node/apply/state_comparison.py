@@ -4,7 +4,10 @@ Raft makes the logs equal, but not the states. An `apply` that is not determinis
 changes `apply`, or a bad disk gives members different states without any error. So the members
 compare digests (hashes) of their states at a common log index. The leader starts a comparison once
 per `Config.state_check_interval`, or more rarely if the digest of a `PersistentStateMachine` is
-slow. A state machine without a digest is not compared.
+slow. The interval counts from the last comparison of any leader, so leader changes neither prevent
+nor multiply comparisons. The files of a persistent state can be damaged, so a new leader of such a
+state compares earlier: after 10 s, or at once if it has computed no digest since its start. A state
+machine without a digest is not compared. `PositionCheck` uses the same entries for a quicker check.
 
 Example: the leader appends `CompareStates` as entry 7. Each member computes its digest directly
 after entry 7, and the leader asks for the digests. Nodes 1 and 3 answer A, and node 2 answers B.
@@ -16,9 +19,12 @@ The reaction of a member with another digest depends on the case:
 - A majority of the voters has agreed: the member creates the file `DIVERGED` for its next start,
   and stops with StateDiverged. With `Config.accept_state_difference_until` it continues instead.
   A `PersistentStateMachine` always waits for a leader's snapshot, as the likely cause is its disk.
-- No majority is possible: the leader's digest counts. The member requests the leader's snapshot,
-  and still applies entries. If it becomes the leader first, its own state counts. If missing
-  answers could still give a majority, the next comparison decides.
+- There is no majority for a persistent state: the leader appends `RebuildStates`. Each member
+  builds its state again from its own snapshot and log, which have checksums. The members then
+  compare again. If they still differ, the next case applies.
+- No majority is possible: the leader's digest counts. The member creates `DIVERGED`, requests the
+  leader's snapshot, and still applies entries. If it becomes the leader first, its own state
+  counts. If missing answers could still give a majority, the next comparison decides.
 
 At the start, `check_replay` applies the log up to the last digest of a majority, and compares. A
 difference that is not accepted stops the node. But if `DIVERGED` exists already and there are other
@@ -49,6 +55,7 @@ from raftify.core.types import Entry
 from raftify.errors import (
     DeadlineExceeded,
     NodeStopped,
+    NotLeader,
     QueryFailed,
     RaftifyError,
     Rejected,
@@ -63,16 +70,24 @@ from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import label_of
 from raftify.raft.state_machine import PersistentStateMachine
-from raftify.raft.wire.records import CompareStates, CorrectState, StateCommand, encode_command
+from raftify.raft.wire.records import (
+    CompareStates,
+    CorrectState,
+    RebuildStates,
+    StateCommand,
+    encode_command,
+)
 from raftify.raft.wire.report import RunningState
 
 #: Number of comparisons for which this node remembers its digest.
-_MAX_DIGESTS: Final = 4
+_MAX_DIGESTS: Final = 16
 #: Seconds until the leader's snapshot is requested again.
 _REQUEST_INTERVAL: Final = 1.0
 #: The interval of comparisons is at least this multiple of the time that the digest of a persistent
 #: state takes. So these digests use at most about 2 % of the time.
 _PAUSE_FACTOR: Final = 50
+#: Seconds between the last comparison and the first one of a new leader with a persistent state.
+_NEW_LEADER_PAUSE: Final = 10.0
 _CAUSES: Final = (
     "Probably `apply` or `digest` was changed in this release, or is not deterministic (clocks, "
     "random numbers, the order of a set), or a read has changed the state"
@@ -108,8 +123,16 @@ class StateComparison:
         self._storage_worker = context.executors.storage
         #: Digests by the index of the comparison. They are empty if they could not be computed.
         self._digests: dict[int, bytes] = {}
-        #: When the next comparison is due, on the clock of the event loop.
-        self._next_time = float("inf")
+        #: The time of the event loop at the last comparison of any leader, or at the first tick.
+        self._last_time: float | None = None
+        #: The term of the last comparison. It is 0 after the start, and after `RebuildStates`.
+        self._compared_term = 0
+        self._comparing: asyncio.Task[None] | None = None
+        #: This node has applied `RebuildStates`, and no comparison of digests has had a result
+        #: since then. Another rebuild would not change anything.
+        self._has_rebuilt = False
+        #: The last `PersistentStateMachine.disputed_index` that this node has handled.
+        self._disputed_index = 0
         #: The running digest of a `PersistentStateMachine`, by the index of its comparison.
         self._running: dict[int, asyncio.Future[bytes]] = {}
         #: The end of the log at the start. Applying the entries up to it is a replay.
@@ -126,31 +149,43 @@ class StateComparison:
         """
         state = self._state
         now = asyncio.get_running_loop().time()
-        interval = max(self._interval, _PAUSE_FACTOR * self._runner.digest_seconds)
-        self._next_time = min(self._next_time, now + interval)
-        if not (state.is_leader and self._interval and self._runner.has_digest) or self._running:
-            self._next_time = now + interval
-        elif now >= self._next_time:
-            self._next_time = now + interval
-            self._background.add(
-                asyncio.create_task(self._compare()), "compare the states of the members"
-            )
+        if self._last_time is None or self._running:
+            self._last_time = now
+        if not (state.is_leader and self._interval and self._runner.has_digest):
+            return
+        is_busy = self._running or (self._comparing is not None and not self._comparing.done())
+        if not is_busy and now >= self._last_time + self._pause():
+            self._last_time = now
+            self._compared_term = state.term
+            self._comparing = asyncio.create_task(self._compare())
+            self._background.add(self._comparing, "compare the states of the members")
+
+    def _pause(self) -> float:
+        """Return the seconds between the last comparison of any leader and the next one."""
+        state = self._state
+        pause = self._interval
+        if self._runner.persistent is not None and len(state.membership.peers) > 1:
+            if not self._compared_term:
+                return 0.0
+            if self._compared_term != state.term:
+                pause = min(pause, _NEW_LEADER_PAUSE)
+        return max(pause, _PAUSE_FACTOR * self._runner.digest_seconds)
 
     async def _compare(self) -> None:
         """Run one comparison: append its entry, collect the digests, and publish the result."""
-        index = await self._append(CompareStates())
-        if self._runner.persistent is not None:
-            # This digest can take minutes. The other members need about as long as this node, so
-            # they are asked when this node's digest is finished.
-            await self.digest_at(index, timeout=self._config.snapshot_timeout)
-            self._next_time = float("inf")  # the next tick starts the interval
-        peers = self._state.membership.peers
-        found = await asyncio.gather(*(self._ask(i, index) for i in peers))
-        digests = {i: digest for i, digest in zip(peers, found, strict=True) if digest}
-        if digests:
-            await self._report(index, digests)
+        with suppress(NotLeader):  # the next leader compares
+            index = await self.append(CompareStates())
+            if self._runner.persistent is not None:
+                # This digest can take minutes. The other members need about as long as this node,
+                # so they are asked when this node's digest is finished.
+                await self.digest_at(index, timeout=self._config.snapshot_timeout)
+            peers = self._state.membership.peers
+            found = await asyncio.gather(*(self.ask(i, index) for i in peers))
+            digests = {i: digest for i, digest in zip(peers, found, strict=True) if digest}
+            if digests and (result := self.judge(index, digests)):
+                await self.append(result)
 
-    async def _append(self, command: StateCommand) -> int:
+    async def append(self, command: StateCommand) -> int:
         """Append `command` to the log, and return its index without waiting for the commit."""
 
         def propose(future: asyncio.Future[int], _deadline: float) -> None:
@@ -159,7 +194,7 @@ class StateComparison:
 
         return await self._executor.submit(propose, self._timeout)
 
-    async def _ask(self, node_id: int, index: int) -> bytes:
+    async def ask(self, node_id: int, index: int) -> bytes:
         """Return the digest of a member, or b"" if it does not answer."""
         try:
             async with self._members.connect(node_id) as member:
@@ -169,48 +204,61 @@ class StateComparison:
             self._logger.debug("node %d sent no digest of its state: %s", node_id, error)
             return b""
 
-    async def _report(self, index: int, digests: Mapping[int, bytes]) -> None:
-        """Choose the correct digest, log any difference, and append the result if there is one.
+    def majority_of(self, digests: Mapping[int, bytes], *, further_votes: int = 0) -> bytes:
+        """Return the digest that more than half of the voters have, or b"" if there is none."""
+        voters = self._state.membership.conf_state.voters
+        for digest in digests.values():
+            if 2 * (sum(digests.get(i) == digest for i in voters) + further_votes) > len(voters):
+                return digest
+        return b""
+
+    def judge(
+        self, index: int, digests: Mapping[int, bytes], *, is_position: bool = False
+    ) -> CorrectState | RebuildStates | None:
+        """Choose the correct digest, and log any difference. Return the command to append, if any.
 
         Args:
             digests: the digests at `index` by node id, of the members that have sent one.
+            is_position: they are positions; see `PositionCheck`.
         """
-        voters = self._state.membership.conf_state.voters
-        counts = {
-            digest: sum(digests.get(voter) == digest for voter in voters)
-            for digest in digests.values()
-        }
-        correct = max(counts, key=lambda digest: counts[digest])
-        has_majority = 2 * counts[correct] > len(voters)
-        missing = [voter for voter in voters if voter not in digests]
-        # Without a majority, the result is final only if the missing voters could not create one.
-        is_decided = has_majority or 2 * (counts[correct] + len(missing)) <= len(voters)
-        if not has_majority:
-            correct = digests.get(self._state.node_id, b"")
-        differing = sorted(i for i, digest in digests.items() if digest != correct)
+        state = self._state
         is_persistent = self._runner.persistent is not None
-        if has_majority:
+        missing = [i for i in state.membership.conf_state.voters if i not in digests]
+        own = digests.get(state.node_id)
+        result: CorrectState | RebuildStates | None = None
+        if correct := self.majority_of(digests):
+            # An agreed digest is appended also if all members have it, because a replay needs it.
+            result = CorrectState(index, correct, is_position=is_position)
             action = "install a leader's snapshot" if is_persistent else "stop"
-            result = f"The nodes {differing} differ from the majority and {action}"
-        elif is_decided:
-            result = f"There is no majority, so the nodes {differing} install the leader's snapshot"
+            text = f"The nodes {_others(digests, correct)} differ from the majority and {action}"
+        elif len({*digests.values()}) == 1:
+            return None
+        elif is_persistent and not self._has_rebuilt:
+            result = RebuildStates()
+            text = "There is no majority, so each member builds its state again from its own log"
+        elif is_position:
+            # A damaged disk can lose the effects of entries, but cannot add them.
+            result = CorrectState(index, max(digests.values()), is_position=True)
+            nodes = _others(digests, result.digest)
+            text = f"The nodes {nodes} lack entries, and install a leader's snapshot"
+        elif own and not self.majority_of(digests, further_votes=len(missing)):
+            result = CorrectState(index, own, install_snapshot=True)
+            nodes = _others(digests, own)
+            text = f"There is no majority, so the nodes {nodes} install the leader's snapshot"
         else:
-            result = f"The next comparison decides, because the nodes {missing} did not answer"
-        if len(counts) > 1:
-            self._state.state_differences += 1
-            self._logger.error(
-                "the state machines differ at index %d: %s. %s. %s",
-                index,
-                ", ".join(
-                    f"{label_of(self._state.membership, i)} has digest {digests[i].hex()}"
-                    for i in sorted(digests)
-                ),
-                result,
-                "Check their disks" if is_persistent else _CAUSES,
+            text = f"The next comparison decides, because the nodes {missing} did not answer"
+        if len({*digests.values()}) > 1:
+            state.state_differences += 1
+            kind = "position" if is_position else "digest"
+            found = ", ".join(
+                f"{label_of(state.membership, i)} has {kind} {digests[i].hex()}"
+                for i in sorted(digests)
             )
-        # An agreed digest is appended also if all members have it, because a replay needs it.
-        if has_majority or (correct and is_decided and differing):
-            await self._append(CorrectState(index, correct, install_snapshot=not has_majority))
+            advice = "Check their disks" if is_persistent else _CAUSES
+            self._logger.error(
+                "the state machines differ at index %d: %s. %s. %s", index, found, text, advice
+            )
+        return result
 
     # -- on each member ---------------------------------------------------------------------
 
@@ -232,17 +280,58 @@ class StateComparison:
         Raises:
             StateDiverged: the state of this node differs from that of the majority.
         """
-        if isinstance(command, CompareStates):
-            if self._runner.persistent is None:
-                self._remember(index, await self.compute(index))
-            else:
-                await self._start_digest(self._runner.persistent, index)
+        machine = self._runner.persistent
+        is_new = index > self._start_index
+        match command:
+            case CompareStates(is_position=True):
+                self._remember(index, machine.position if machine and not machine.damage else b"")
+            case CompareStates():
+                if is_new:
+                    self._last_time = asyncio.get_running_loop().time()
+                    self._compared_term = self._state.term
+                if machine is None:
+                    self._remember(index, await self.compute(index))
+                else:
+                    await self._start_digest(machine, index)
+            case RebuildStates() if machine is not None and is_new:
+                self._has_rebuilt = True
+                self._compared_term = 0
+                self._condition.request_rebuild("the members differ, and no state has a majority")
+            case CorrectState():
+                await self._check_result(command)
+
+    def on_applied(self) -> None:
+        """Begin a dispute if the state machine has disputed one of the entries just applied.
+
+        Call it before the reads that wait for these entries continue.
+        """
+        machine = self._runner.persistent
+        if machine is None or machine.disputed_index <= self._disputed_index:
             return
-        assert isinstance(command, CorrectState)
+        self._disputed_index = machine.disputed_index
+        if self._condition.verdict is not StateVerdict.TRUSTED:
+            return
+        self._condition.begin_dispute()
+        if self._disputed_index > self._start_index:  # otherwise it may be an old, settled dispute
+            self._state.state_differences += 1
+            self._logger.error(
+                "%s has rejected entry %d, because the leader has computed it on another state. "
+                "One of the two has a wrong state, so the members compare their states",
+                self._state.label, self._disputed_index,
+            )  # fmt: skip
+
+    async def _check_result(self, command: CorrectState) -> None:
+        """Compare this node's digest with the correct one, and react to a difference."""
+        if not command.is_position:
+            self._has_rebuilt = False
         own = self._digests.get(command.index, b"")
-        if not own or own == command.digest:
+        if not own:
             return
-        if command.install_snapshot:
+        if own == command.digest:
+            if self._condition.is_disputed and command.index > self._disputed_index:
+                self._condition.end_dispute()
+                self._state.notify()  # `read_index` waits for the verdict
+        elif command.install_snapshot:
             self._logger.error(
                 "the state of %s differed from the leader's at index %d: it installs the "
                 "leader's snapshot",
@@ -250,6 +339,7 @@ class StateComparison:
                 command.index,
             )
             self._condition.differ_from_leader()
+            await self._set_diverged(has_diverged=True)
             self._background.add(
                 asyncio.create_task(self._follow_leader()), "install the leader's snapshot"
             )
@@ -320,7 +410,7 @@ class StateComparison:
                 condition.differ_from_majority(StateDiverged(reason, index=state.applied))
                 return
         elif (
-            (agreed := await self._last_agreed_state())
+            (agreed := await self._last_agreed_state(needs_majority=not can_repair))
             and await self._differs(agreed)
             and not self.is_accepted(agreed.index)
         ):
@@ -333,18 +423,23 @@ class StateComparison:
         await self._set_diverged(has_diverged=False)
         condition.pass_check()
 
-    async def _last_agreed_state(self) -> CorrectState | None:
+    async def _last_agreed_state(self, *, needs_majority: bool) -> CorrectState | None:
         """Return the last digest of a majority among the entries that the state lacks.
 
         The compared index must be committed, because the replay may apply only committed entries.
+
+        Args:
+            needs_majority: if False, a leader's digest counts, too. It may be the cause of the
+                file `DIVERGED`.
         """
         storage = self._storage
         last = None
         start = max(self._state.applied, self._runner.stored_index)
         commit = storage.initial_state().hard_state.commit
         async for entries in read_log(storage, start, storage.last_index()):
-            for agreed in filter(None, map(agreed_state, entries)):
-                if agreed.index <= commit:
+            for entry in entries:
+                agreed = agreed_state(entry, needs_majority=needs_majority)
+                if agreed is not None and agreed.index <= commit:
                     last = agreed
         return last
 
@@ -438,7 +533,7 @@ class StateComparison:
             if state.is_leader:
                 self._condition.trust_as_leader()
                 state.notify()  # `read_index` waits for the verdict
-                return
+                break
             await self._request_snapshot()
             try:
                 await state.wait_until(
@@ -448,6 +543,8 @@ class StateComparison:
                 continue
             except NodeStopped:
                 return
+        if not self._condition.is_wrong:
+            await self._set_diverged(has_diverged=False)
 
     async def _request_snapshot(self) -> None:
         # The request is rejected while there is no leader, or a snapshot is on its way.
@@ -469,3 +566,8 @@ class StateComparison:
             if not isinstance(error.__cause__, NotImplementedError):
                 self._logger.warning("cannot compare the state of this node: %s", error)
             return b""
+
+
+def _others(digests: Mapping[int, bytes], correct: bytes) -> list[int]:
+    """Return the ids of the members whose digest is not `correct`."""
+    return sorted(i for i, digest in digests.items() if digest != correct)

@@ -20,7 +20,7 @@ Invariants:
 - Entries are applied in log order, so all members compute the same memberships.
 - An entry up to `Membership.index` is skipped. After a restart the core returns such entries again,
   but the stored membership contains their changes already.
-- `CompareStates` and `CorrectState` up to that index are skipped, too. That is safe, because they
+- The commands of `StateComparison` up to that index are skipped, too. That is safe, because they
   only check the state, and a member without a digest for a comparison is not judged by it. The
   start has its own check (`StateComparison.check_replay`), and the next comparison finds a
   difference that remains.
@@ -57,6 +57,7 @@ from raftify.raft.wire.records import (
     BlockMachines,
     CompareStates,
     CorrectState,
+    RebuildStates,
     ReserveId,
     SetAddresses,
     SetFeatureLevel,
@@ -113,7 +114,7 @@ class ConfChangeApplier:
         try:
             if entry.index <= self.membership.index:
                 # The core returns old entries again after a restart. The module docstring explains
-                # why all of them can be skipped, also `CompareStates` and `CorrectState`.
+                # why all of them can be skipped, also the commands of `StateComparison`.
                 return
             if entry.entry_type is EntryType.NORMAL:
                 self._apply_command(entry)
@@ -143,7 +144,7 @@ class ConfChangeApplier:
                 self._logger.info(
                     "%s the machines %s", "unblocked" if unblock else "blocked", list(names)
                 )
-            case CompareStates() | CorrectState() as command:
+            case CompareStates() | CorrectState() | RebuildStates() as command:
                 self._on_state_command(entry.index, command)
             case SetFeatureLevel(level):
                 level = max(level, self.membership.feature_level)

@@ -188,9 +188,9 @@ class RaftLoop:
                 elif message.msg_type in REPORTS:
                     self._quota.on_report(message)
                     # The contact messages of `MembershipMonitor` are responses of an old term. They
-                    # never set `lacks_state`, so they must not count as a report.
+                    # never set `applied`, so they must not count as a report.
                     if message.term == self._raw.term:
-                        self._activity.record_state(message.from_, is_lacking=message.lacks_state)
+                        self._activity.record_state(message)
                 self._raw.step(message)
                 if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
                     self._bind_to_cluster()
@@ -331,10 +331,10 @@ class RaftLoop:
         self._in_flight.append(
             _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
         )
-        # Until its first snapshot is restored, this node says in its responses that it has no
-        # state. The leader does not promote such a learner.
-        for message in () if self._state.applied else ready.persisted_messages:
-            message.lacks_state = message.msg_type in REPORTS
+        for message in ready.persisted_messages:
+            if message.msg_type in REPORTS:  # for `PeerActivity.record_state` on the leader
+                message.applied = self._state.applied
+                message.disputes_state = self._applier.is_disputed
         self._quota.on_ready(ready.number, ready.persisted_messages)
         self._slow_disks.on_ready(ready)
         self._log.add_in_flight(ready.number, snapshot, ready.entries)

@@ -177,7 +177,7 @@ class MembershipService:
             late = [i for i in ids if i not in state.membership.conf_state.voters]
             names = ", ".join(label_of(state.membership, i, with_address=True) for i in late)
             raise timed_out(
-                "the new learners did not receive the log and restore the state",
+                "the new learners did not receive and apply the log",
                 timeout,
                 f": {names}. They become voters when they have caught up. Check their logs and "
                 "their addresses, or remove them",
@@ -193,18 +193,19 @@ class MembershipService:
             # change is not applied yet, the core rejects this one.
             check_index(self._state.membership, if_index)
             if not force:
-                self._check_conf_change(change)
+                self._check_conf_change(change, committed)
             self._propose_conf_change(change, future, deadline)
 
         deadline = Deadline(timeout)
         await self._wait_for_commit_in_term(timeout)
+        committed = self._raw.committed
         if not force and self._state.is_leader:
-            await self._wait_for_learners(change, timeout)
+            await self._wait_for_learners(change, committed, timeout)
         before = self._state.membership
         if self._removal.removes_leader(change, before):
             check_index(before, if_index)
             if not force:
-                self._check_conf_change(change)
+                self._check_conf_change(change, committed)
             await self._removal.transfer_leadership(change, before, timeout=deadline.remaining())
         after = await self._executor.submit(propose, deadline.remaining())
         await self._removal.wait_until_quorum_persisted(
@@ -212,11 +213,12 @@ class MembershipService:
         )
         return after
 
-    async def _wait_for_learners(self, change: ConfChangeV2, timeout: float) -> None:
-        """Wait briefly until the learners that `change` promotes respond and have a state."""
+    async def _wait_for_learners(self, change: ConfChangeV2, index: int, timeout: float) -> None:
+        """Wait briefly until the learners that `change` promotes respond and apply `index`."""
 
         def are_ready() -> bool:
-            return not unready_learners(change, self._state.membership, self._raw, self._activity)
+            membership = self._state.membership
+            return not unready_learners(change, membership, self._raw, self._activity, index)
 
         await self._wait_briefly(are_ready, timeout, "a response of the learners")
 
@@ -249,8 +251,12 @@ class MembershipService:
             what="the new leader's first commit",
         )
 
-    def _check_conf_change(self, change: ConfChangeV2) -> None:
-        """Reject a change after which the cluster could not commit, or only slowly."""
+    def _check_conf_change(self, change: ConfChangeV2, committed: int) -> None:
+        """Reject a change after which the cluster could not commit, or only slowly.
+
+        Args:
+            committed: the commit index at the start of the request.
+        """
         membership = self._state.membership
         check_learner_caught_up(
             change,
@@ -258,6 +264,7 @@ class MembershipService:
             self._raw,
             self._activity,
             max_lag=self._config.learner_max_lag,
+            must_apply=committed,
         )
         check_active_quorum(change, membership, self._is_inactive)
         check_machine_names(change, membership, self._is_inactive)
@@ -332,7 +339,7 @@ class MembershipService:
         return await self._executor.submit(propose, timeout)
 
     async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
-        """Wait until member `node_id` has a state, and all entries that were committed before.
+        """Wait until member `node_id` has applied all entries that were committed before.
 
         Returns the leader's commit index from the start of the call.
 
@@ -346,8 +353,9 @@ class MembershipService:
             progress = raw.progress(node_id)
             return None if progress is None else max(target - progress.matched, 0)
 
-        def lacks_state() -> bool:
-            return node_id in self._activity.without_state and state.membership.is_member(node_id)
+        def is_applying() -> bool:
+            is_member = state.membership.is_member(node_id)
+            return is_member and not self._activity.has_applied(node_id, target)
 
         def get_committed(future: asyncio.Future[int], _deadline: float) -> None:
             future.set_result(raw.committed)
@@ -361,9 +369,9 @@ class MembershipService:
             what=f"replicating {missing_entries()} missing entries to {member}",
         )
         await state.wait_until(
-            lambda: not (state.is_leader and lacks_state()),
+            lambda: not (state.is_leader and is_applying()),
             timeout=deadline.remaining(),
-            what=f"the restore of the first snapshot on {member}",
+            what=f"applying the log on {member}",
         )
         if not state.is_leader:
             raise self._executor.not_leader()

@@ -22,7 +22,7 @@ message from it for an election timeout.
 - `check_active_quorum` refuses a removal or demotion after which the active voters are no quorum,
   unless the cluster is no worse off than before (decision 17).
 - `check_learner_caught_up` refuses to promote a learner that lags, is not active, or has not
-  restored its first snapshot.
+  applied the entries that were committed before the request.
 - `check_machine_names` refuses a joining node if an active member has the name of its machine.
 - `learners_first` returns a first change that adds the new voters only as learners.
 
@@ -326,12 +326,16 @@ def check_learner_caught_up(
     activity: PeerActivity,
     *,
     max_lag: int,
+    must_apply: int,
 ) -> None:
     """Reject the promotion of a learner that lags behind: commits could have to wait for it.
 
+    A learner that has the log can still fail when it applies the log. As a voter, it would then be
+    missing in the quorum.
+
     Raises:
-        ConfChangeRejected: a learner does not respond to this leader, has not restored its first
-            snapshot, or lacks more than `max_lag` committed entries.
+        ConfChangeRejected: a learner does not respond to this leader, has not applied the entry
+            `must_apply`, or lacks more than `max_lag` committed entries.
     """
     learners = membership.conf_state.learners
     for single in change.changes:
@@ -346,10 +350,10 @@ def check_learner_caught_up(
                 f"than Config.learner_max_lag ({max_lag}): wait until it has caught up "
                 "(add_learner does), or use force=True"
             )
-    for node_id in unready_learners(change, membership, raw, activity):
+    for node_id in unready_learners(change, membership, raw, activity, must_apply):
         problem, advice = "does not respond", "that the address is correct"
-        if node_id in activity.without_state:
-            problem, advice = "has not restored the state", "that its log shows no error"
+        if _responds(node_id, raw, activity):
+            problem, advice = "has not applied its log", "that its log shows no error"
         raise ConfChangeRejected(
             f"the learner {label_of(membership, node_id, with_address=True)} {problem}, so it "
             f"cannot become a voter: check that it is running and {advice}, or use force=True"
@@ -357,18 +361,20 @@ def check_learner_caught_up(
 
 
 def unready_learners(
-    change: ConfChangeV2, membership: Membership, raw: RawNode, activity: PeerActivity
+    change: ConfChangeV2, membership: Membership, raw: RawNode, activity: PeerActivity, index: int
 ) -> list[int]:
-    """Return the learners that `change` promotes, and that do not respond or have no state."""
+    """Return the learners that `change` promotes, unless they respond and have applied `index`."""
     promoted = [s.node_id for s in change.changes if s.change_type is ConfChangeType.ADD_NODE]
-    learners = [(i, raw.progress(i)) for i in promoted if i in membership.conf_state.learners]
+    learners = [i for i in promoted if i in membership.conf_state.learners]
     return [
-        i
-        for i, progress in learners
-        if not (progress and progress.matched)
-        or activity.is_inactive(i)
-        or i in activity.without_state
+        i for i in learners if not (_responds(i, raw, activity) and activity.has_applied(i, index))
     ]
+
+
+def _responds(node_id: int, raw: RawNode, activity: PeerActivity) -> bool:
+    """Return True if a member has acknowledged entries to this leader, and is active."""
+    progress = raw.progress(node_id)
+    return progress is not None and progress.matched > 0 and not activity.is_inactive(node_id)
 
 
 def check_active_quorum(

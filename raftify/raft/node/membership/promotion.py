@@ -2,9 +2,10 @@
 
 A new voter that is unreachable, lacks the log, or fails because it runs another program could stop
 the cluster. So a node joins as a learner with `Peer.is_joining`. At each tick, the leader looks for
-such a learner that is active, lacks at most `Config.learner_max_lag` entries, and has restored its
-first snapshot. It makes that learner a voter. `is_joining` is part of the membership, so the next
-leader continues an unfinished join. Learners without it are never promoted here.
+such a learner that is active, lacks at most `Config.learner_max_lag` entries. When the learner has
+also applied all entries that were committed at that moment, the leader makes it a voter.
+`is_joining` is part of the membership, so the next leader continues an unfinished join. Learners
+without it are never promoted here.
 
 This class also removes the *earlier ids* of a joining node: the other members that have the name of
 its machine. The promotion waits until they are inactive.
@@ -58,10 +59,15 @@ class JoiningMembers:
         self._membership = membership
         self._task: asyncio.Task[None] | None = None
         self._retry_at = 0.0
+        #: By learner: the entry that it must apply. It is the commit index at the moment at which
+        #: the learner's log had caught up.
+        self._targets: dict[int, int] = {}
 
     def on_tick(self) -> None:
         """Start the next promotion, if this node leads and none is in progress."""
         state = self._state
+        if not state.is_leader:
+            self._targets.clear()
         is_busy = self._task is not None and not self._task.done()
         if not state.is_leader or is_busy or asyncio.get_running_loop().time() < self._retry_at:
             return
@@ -101,17 +107,21 @@ class JoiningMembers:
         return has_called and not self._is_inactive(node_id)
 
     def _has_caught_up(self, node_id: int) -> bool:
-        """Return True if the learner is active, and has a state and nearly the whole log."""
+        """Return True if the learner is active, has nearly the whole log, and has applied it."""
         # A lag is allowed: while there are new writes, the last ones are always on their way.
         progress = self._raw.progress(node_id)
-        return (
+        has_log = (
             progress is not None
             and progress.recent_active
             and progress.matched > 0
             and progress.matched + self._max_lag >= self._raw.committed
             and not self._is_inactive(node_id)
-            and node_id not in self._activity.without_state
         )
+        target = self._targets.pop(node_id, self._raw.committed)
+        has_applied = self._activity.has_applied(node_id, target)
+        if has_log and not has_applied:
+            self._targets[node_id] = target
+        return has_log and has_applied
 
     async def _promote(self, node_id: int, earlier: Sequence[int]) -> None:
         """Make the learner a voter, and remove the earlier ids of its machine."""

@@ -21,9 +21,9 @@ that their callers repeat them at the next leader. A query that has started cont
 the same data as the one that the state machine is running stay, too, because they could block the
 next leader.
 
-While this node's state is wrong, each tick fails the waiting `local` and `stale` queries with
-PeerUnreachable, because the repair can take long and other members can answer. The queries of the
-node's own program use other batchers, and wait for the repair.
+While this node's state is wrong or damaged, each tick fails the waiting `local` and `stale` queries
+with PeerUnreachable, because the repair can take long and other members can answer. The queries of
+the node's own program use other batchers, and wait for the repair.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from raftify.errors import (
     SnapshotTemporarilyUnavailable,
 )
 from raftify.errors.timeouts import timed_out
+from raftify.raft.node.apply.position_check import PositionCheck
 from raftify.raft.node.apply.reads import ReadBatcher
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
@@ -77,6 +78,7 @@ class NodeService:
         turns: SnapshotTurns,
         backups: BackupSource,
         comparison: StateComparison,
+        positions: PositionCheck,
         discovery: Discovery,
         report: Callable[[], NodeReport],
     ) -> None:
@@ -90,6 +92,7 @@ class NodeService:
         self._runner = runner
         self._snapshots = snapshots
         self._turns = turns
+        self._positions = positions
         self._discovery = discovery
         self._report = report
         self._leader_reads = leader_reads
@@ -124,8 +127,12 @@ class NodeService:
         self._state.check_loop()
         loop = asyncio.get_running_loop()
         future: asyncio.Future[int] = loop.create_future()
-        self._requests.read(future, loop.time() + timeout)
-        return await future
+        deadline = loop.time() + timeout
+        self._requests.read(future, deadline)
+        index = await future
+        if not self._positions.is_confirmed:
+            await self._positions.wait_until_confirmed(timeout=max(deadline - loop.time(), 0))
+        return index
 
     def query(
         self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
@@ -144,7 +151,7 @@ class NodeService:
             reads.on_tick()
         if not self._state.is_leader:
             self._leader_reads.fail_waiting(self._executor.not_leader)
-        if self._runner.condition.is_wrong:
+        if self._runner.condition.is_wrong or self._runner.condition.damage:
             self._local_reads.fail_waiting(self._wrong_state)
             self._stale_reads.fail_waiting(self._wrong_state)
 

@@ -14,6 +14,7 @@ no `query`.
   and otherwise to the state machine. `ReadBatcher` has their limits, and obtains their read index.
   Queries also wait for `StateComparison`, which compares digests of the members' states. They wait
   until its check at the node's start has passed, and while this node's state is known to differ.
+  The queries of a `Service` also wait while a damaged state is rebuilt.
 - A stream runs on any member. The client fetches each message with a call of `read_stream`. Between
   two such calls, the stream is *idle*.
 
@@ -302,7 +303,9 @@ class ServiceHost:
         # then periodically. No query may read the state before the first check, or after a check
         # has found a difference. The runner delays the queries of the state machine for that
         # reason, but the `Service` does not use the runner.
-        await self._condition.wait_for_verdict()
+        while not self._condition.may_read:
+            await self._condition.wait_for_verdict()
+            await self._state.wait_forever_until(lambda: not self._condition.damage)
         for future, data in queries:
             if future.done():
                 continue

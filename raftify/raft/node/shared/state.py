@@ -17,7 +17,7 @@ return at once if the condition is true already, and raise DeadlineExceeded afte
 The module has three more classes:
 
 - `PeerActivity`: when this node last got a Raft message from each peer (a health probe does not
-  count), and the peer's versions and reconnects.
+  count), how far the peer has applied the log, and the peer's versions and reconnects.
 - `StateMachineCall`: marks the code that runs inside a call of the state machine.
 - `RuntimeConfig`: switches for the ticks, heartbeats and elections of a running node.
 
@@ -46,7 +46,7 @@ from types import FrameType
 from typing import Final, ParamSpec, Self, TypeVar
 
 from raftify.concurrency.stacks import walk_coroutine
-from raftify.core.types import INVALID_ID, Role
+from raftify.core.types import INVALID_ID, Message, Role
 from raftify.errors import ConfigError, NodeStopped
 from raftify.errors.timeouts import timed_out
 from raftify.raft.peers import InitialRole, Membership, Peer, node_label
@@ -379,8 +379,10 @@ class PeerActivity:
         #: When the last probe of each member arrived, and since when this node sends probes.
         self.last_probes: dict[int, float] = {}
         self.probing_since: float | None = None
-        #: The members whose last response had `Message.lacks_state`.
-        self.without_state: set[int] = set()
+        #: `Message.applied` of each member's last response to this leader.
+        self._applied: dict[int, int] = {}
+        #: The same, but only of the responses with `Message.disputes_state`.
+        self.disputes: dict[int, int] = {}
         #: For the members that have ever answered a probe: no connection has failed since then.
         self._is_connected: dict[int, bool] = {}
 
@@ -410,12 +412,18 @@ class PeerActivity:
         """Record that a message from `node_id` arrived."""
         self._last_contact[node_id] = now
 
-    def record_state(self, node_id: int, *, is_lacking: bool) -> None:
-        """Record `Message.lacks_state` of a response."""
-        if is_lacking and self._state.membership.is_member(node_id):
-            self.without_state.add(node_id)
-        else:
-            self.without_state.discard(node_id)
+    def record_state(self, response: Message) -> None:
+        """Record what a member's response says about its state machine."""
+        node_id = response.from_
+        self.disputes.pop(node_id, None)
+        if node_id in self._state.membership.peers:
+            self._applied[node_id] = response.applied
+            if response.disputes_state:
+                self.disputes[node_id] = response.applied
+
+    def has_applied(self, node_id: int, index: int) -> bool:
+        """Return True if a member has reported to this leader that it has applied entry `index`."""
+        return node_id == self._state.node_id or self._applied.get(node_id, 0) >= index
 
     def on_become_leader(self, now: float) -> None:
         """Record that this node became leader. Earlier messages do not support its leadership."""
@@ -423,6 +431,8 @@ class PeerActivity:
         # The known versions can be old. As a follower, this node did not notice if another follower
         # restarted with another release.
         self.program_versions = {}
+        self._applied = {}
+        self.disputes = {}
 
     def last_contact_seconds(self, node_id: int, now: float) -> float | None:
         """Return the seconds since the last message from `node_id`, or None if there was none."""

@@ -141,7 +141,8 @@ class BackupSource:
             raise Rejected("this node has no data yet: use a member of the cluster")
         if not stale:
             await self._catch_up(deadline)
-            if self._runner.condition.is_wrong:  # its snapshot may be wrong, too
+            condition = self._runner.condition
+            if condition.is_wrong or condition.is_disputed:  # its snapshot may be wrong, too
                 raise Rejected(
                     f"the state of {state.label} differs from that of the other members. "
                     "Use another member, or --stale to save the data that it has"

@@ -267,6 +267,9 @@ class HealthMonitor:
         """Yield the problems that the state machine reports, and why its state is not usable."""
         for reported in problems_of(self._runner.state_machine):
             yield replace(reported, node_id=self._state.node_id)
+        if self._runner.condition.is_disputed:
+            text = "the state differs from the leader's, and reads wait for a comparison"
+            yield self._own(ProblemKind.STATE_MACHINE, text)
         if cause := self._runner.condition.lack_of_space:
             text = f"no entry is applied until there is disk space or a higher limit: {cause}"
             yield self._own(ProblemKind.STATE_MACHINE, text)

@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, PeerUnreachable, StateDiverged
+from raftify.errors import DeadlineExceeded, PeerUnreachable, RejectEntry, StateDiverged
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.machines import Tally
 from tests.support.simulation import follower, simulated, tally
@@ -136,6 +136,38 @@ async def test_a_member_that_differs_from_the_leader_answers_no_read_until_its_r
         assert [type(result) for result in results] == [DeadlineExceeded] * 3
         waiting = asyncio.ensure_future(node.raft.query(b"", stale=True, timeout=60))
     assert await waiting == tally(leader).encode()
+
+
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
+async def test_a_restart_does_not_forget_a_difference_from_the_leader(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, node, _ = await diverge(cluster, "", "!", "?")
+    await node.raft.make_snapshot()  # so a replay has the difference, too
+    with patch.object(leader.runtime._runner, "snapshot", AsyncMock(return_value=None)):
+        await cluster.until(lambda: node.runtime._runner.condition.is_wrong, timeout=INTERVAL + 10)
+        await asyncio.sleep(0.5)
+        node.crash()
+        node.start()
+        await cluster.until(lambda: node.runtime.state.leader_id == leader.id)
+        with pytest.raises(DeadlineExceeded):
+            await node.raft.query(b"", stale=True, timeout=1)
+    assert await node.raft.query(b"", timeout=60) == tally(leader).encode()
+    await cluster.until(lambda: not node.runtime._runner.condition.has_diverged_file)
+
+
+@simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
+async def test_a_member_that_alone_rejects_an_entry_stops_although_the_leader_changes_often(
+    cluster: SimulatedCluster,
+) -> None:
+    first, second, bad = await diverge(cluster, "", "", "")
+    with patch.object(bad.runtime._runner.state_machine, "apply", side_effect=RejectEntry("no")):
+        await write(cluster)
+        await cluster.converge()
+    for number in range(int(INTERVAL) + 3):
+        await (await cluster.leader()).raft.transfer_leader([second, first][number % 2].id)
+        await asyncio.sleep(1)
+    assert isinstance(bad.failure, StateDiverged)
 
 
 @simulated(machine=Digested)

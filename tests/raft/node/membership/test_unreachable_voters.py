@@ -22,7 +22,7 @@ def test_an_unreachable_new_voter_stays_a_learner() -> None:
 
     async def scenario(cluster: SimulatedCluster[Journal]) -> None:
         (node,) = await cluster.start(1)
-        with pytest.raises(DeadlineExceeded, match=r"not receive the log .*: wrong:1 \(node 2\)"):
+        with pytest.raises(DeadlineExceeded, match=r"not receive and apply .*: wrong:1 \(node 2\)"):
             await node.raft.change_config(add={2: "wrong:1"}, timeout=10)
         assert node.runtime.state.membership.conf_state.voters == (1,)
         assert await can_write(node)

@@ -8,7 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfChangeRejected, DeadlineExceeded, StateMachineError
+from raftify.raft.wire.records import encode_peers
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import (
     Journal,
@@ -113,9 +115,46 @@ async def test_a_learner_without_a_state_is_not_promoted_on_request(
     new.start((await cluster.ticket(new, leader)).reserved_id)
     cluster.nodes[new.id] = new
     new.stall(disk=False)
-    with pytest.raises(DeadlineExceeded, match="the restore of the first snapshot"):
+    with pytest.raises(DeadlineExceeded, match="applying the log"):
         await leader.raft.add_learner(new.id, new.address)
-    with pytest.raises(ConfChangeRejected, match="has not restored the state"):
+    with pytest.raises(ConfChangeRejected, match="has not applied its log"):
         await leader.raft.change_config(add=[new.id])
     new.unstall()
     assert new.id in (await leader.raft.change_config(add=[new.id])).conf_state.voters
+
+
+@pytest.mark.parametrize("is_automatic", [True, False])
+@simulated(1, machine=Journal)
+async def test_a_learner_whose_apply_fails_does_not_become_a_voter(
+    cluster: SimulatedCluster[Journal], is_automatic: bool
+) -> None:
+    """It has restored its snapshot and has the whole log. As a voter, it would stop all writes."""
+    leader, new = await cluster.leader(), cluster.new_machine()
+    has_begun, may_fail = asyncio.Event(), asyncio.Event()
+
+    class Failing(Journal):
+        async def apply(self, data: bytes) -> bytes:  # type: ignore[override]
+            has_begun.set()
+            await may_fail.wait()
+            raise ValueError("another program")
+
+    cluster.make_machine = Failing
+    new.start((await cluster.ticket(new, leader)).reserved_id)
+    cluster.nodes[new.id] = new
+    await leader.raft.add_learner(new.id, new.address)
+    await leader.raft.propose(b"y")
+    await has_begun.wait()
+    if is_automatic:
+        peer = replace(leader.runtime.state.membership.peers[new.id], is_joining=True)
+        single = ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, new.id)
+        change = ConfChangeV2(changes=(single,), context=encode_peers([peer]))
+        await leader.runtime.api.change_config(change, timeout=5)
+        await asyncio.sleep(10)  # virtual time
+    else:
+        with pytest.raises(ConfChangeRejected, match="has not applied its log"):
+            await leader.raft.change_config(add=[new.id])
+    may_fail.set()
+    with pytest.raises(StateMachineError):
+        await new.outcome()
+    assert voters(leader) == {leader.name}
+    await leader.raft.propose(b"z")

@@ -61,6 +61,8 @@ from tests.support.states import (
     SimulatedClient,
     SimulatedMember,
     SimulatedRunner,
+    all_records,
+    replace_records,
     replica_of,
     set_wall_clock,
 )
@@ -91,6 +93,10 @@ class _Programs(Observer, logging.Handler):
         self.members: dict[str, SimulatedMember[Depot]] = {}
         #: The class for the next start of each member.
         self.next_kind: type[Depot] = Depot
+        #: The state machines to which `stale_leader` has given old records.
+        self.stale: list[Replica] = []
+        #: By member: the records that it gets when it has applied the first entry of its term.
+        self.old_records: dict[str, dict[bytes, bytes]] = {}
         self._context = context
         context.cluster.logger.setLevel(logging.ERROR)
         context.cluster.logger.addHandler(self)
@@ -109,6 +115,13 @@ class _Programs(Observer, logging.Handler):
             is_proposal = entry.entry_type is EntryType.NORMAL and not entry.context
             if is_proposal and (data := without_header(entry.data)):
                 self.audit.on_apply(entry.index, data, is_accepted=type(result) is not Rejection)
+        member: SimulatedNode[Replica] = vars(node)["_node"]
+        if node.name in self.old_records and member.leads:
+            term = member.runtime.state.term
+            if any(e.term == term and not (e.data or e.context) for e in entries):
+                self.stale.append(member.machine)
+                self._context.observations["stale leaders"] += 1
+                replace_records(member.machine, self.old_records[node.name])
 
     def emit(self, record: logging.LogRecord) -> None:
         if "callback failed" in record.msg and record.exc_info:
@@ -195,7 +208,9 @@ class _Caller(Actor):
             raise
         else:
             revision = self._audit.on_result(number, outcome)
-            if replica is not None and replica.head.revision < revision:
+            if replica is None or replica in self._programs.stale:
+                return
+            if replica.head.revision < revision:
                 self.context.fail(f"call {number} has returned before its member has applied it")
 
     async def _call_with_key(self, caller: StateCaller[Depot], replica: Replica | None) -> None:
@@ -212,7 +227,11 @@ class _Caller(Actor):
         if chance < 0.2:
             caller, finished = caller.with_options(stale=True), 0
         is_local = replica is not None and chance > 0.6
-        self._audit.on_read(await caller.read(_content if is_local else Depot.content), finished)
+        stale = self._programs.stale
+        count = len(stale)
+        content = await caller.read(_content if is_local else Depot.content)
+        # No check can help a read that has its read index when the records are replaced.
+        self._audit.on_read(content, finished if len(stale) == count else 0)
 
 
 def _content(depot: Depot) -> tuple[int, str]:
@@ -289,6 +308,29 @@ async def refused_appends(context: RunContext, random: Random) -> None:
     vars(runtime.quota).pop("available_for_entries", None)
     # The fault has not ended before this: after a refusal, the leader assumes that space is short.
     await asyncio.sleep(0.01 + _QUOTA_SECONDS)
+
+
+async def stale_leader(context: RunContext, random: Random) -> None:
+    """Transfer the leadership to a member, and give it old records at the start of its term.
+
+    The fault is not in `ALL_FAULTS`: it needs a majority of other voters that answer in time.
+    """
+    cluster, programs = context.cluster, context.observer(_Programs)
+    leader = context.require_leader()
+    others = [node for node in cluster.running() if node is not leader]
+    if programs.old_records or not all(map(_may_lead, cluster.running())):
+        return
+    node: SimulatedNode[Any] = random.choice(others)
+    programs.old_records[node.name] = all_records(node.machine)
+    await asyncio.sleep(random.uniform(0.05, 0.3))
+    with suppress(RaftifyError):
+        await leader.call(lambda raft: raft.transfer_leader(node.id))
+    await asyncio.sleep(0.5)  # until the members have compared their positions
+    programs.old_records.clear()
+
+
+def _may_lead(node: SimulatedNode) -> bool:
+    return node.runtime._runner.condition.may_lead
 
 
 LEADER_FAULTS: tuple[Fault, ...] = (slow_threads, refused_appends, refused_appends)

@@ -7,12 +7,14 @@ from collections.abc import Callable
 
 import pytest
 
+from raftify.objects.store.replica import Replica
 from raftify.testing.fault_injection import SimulationFailed
 from raftify.testing.fault_injection.faults import slow_disk
 from tests.robustness.simulation.objects import variants
 from tests.robustness.simulation.objects.cluster_run import (
     refused_appends,
     run_seed,
+    stale_leader,
     wrong_wall_clock,
 )
 from tests.robustness.simulation.objects.step_run import run_steps
@@ -41,6 +43,21 @@ def test_a_cluster_run_is_repeatable_and_reaches_the_rare_cases() -> None:
         assert first.observations[case], case
     for case in ("timers", "periods", "repeated effects", "replaced jobs", "results with a key"):
         assert first.observations[case], case
+
+
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+def test_a_cluster_run_with_stale_leaders_passes(seed: int) -> None:
+    report = run_seed(seed, seconds=3, size=3, faults=[[stale_leader] * 9])
+    assert report.observations["stale leaders"]
+
+
+@pytest.mark.long
+def test_cluster_runs_find_a_leader_that_does_not_compare_its_position(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(Replica, "position", b"")
+    with pytest.raises(SimulationFailed, match=r"stale|disagree|another state|precedes|revision"):
+        run_all(lambda seed: run_seed(seed, seconds=3, size=3, faults=[[stale_leader] * 9]))
 
 
 @pytest.mark.parametrize("seeds", [range(15), pytest.param(range(15, 300), marks=pytest.mark.long)])
