@@ -27,6 +27,7 @@ Invariants:
 - A leader grants one turn at a time, in the order in which the members began to ask.
 - A turn ends after 30 s without a renewal, and at the latest after `Config.snapshot_timeout`. So a
   crashed or hanging member only delays the other members. Its snapshot is not cancelled here.
+  A turn also ends when its member requests the leader's snapshot.
 - Turns are not stored in the log. A new leader grants none in its first second, so that the member
   whose snapshot is running can ask first. Turns that overlap cost time, but never correctness.
 """
@@ -118,6 +119,10 @@ class SnapshotTurns:
         A turn ends after `Config.snapshot_timeout`, because the `snapshot` method can hang.
         """
         now = asyncio.get_running_loop().time()
+        if (holder := self._raw.progress(self._holder)) and holder.pending_request_snapshot:
+            # The holder's state is wrong. It cannot catch up and return its turn before it has this
+            # node's snapshot, which needs the turn.
+            self._held_until = 0.0
         if node_id == self._holder and now < min(self._held_until, self._turn_end):
             self._held_until = now + _TURN_SECONDS
             return True

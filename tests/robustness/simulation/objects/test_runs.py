@@ -45,8 +45,9 @@ def test_a_cluster_run_is_repeatable_and_reaches_the_rare_cases() -> None:
         assert first.observations[case], case
 
 
-@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.long)])
+@pytest.mark.parametrize("seed", [1, pytest.param(0, marks=pytest.mark.long)])
 def test_a_cluster_run_with_stale_leaders_passes(seed: int) -> None:
+    """With seed 1, the stale member has the turn for a snapshot when it needs the leader's."""
     report = run_seed(seed, seconds=3, size=3, faults=[[stale_leader] * 9])
     assert report.observations["stale leaders"]
 
