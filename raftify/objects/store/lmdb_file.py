@@ -88,6 +88,9 @@ _DAMAGE: Final = (
     lmdb.VersionMismatchError,
     lmdb.IncompatibleError,
 )
+#: A write gets these errors only from a damaged page, for example in LMDB's list of free pages. A
+#: read can also get them for an invalid key, but commands check the keys that they write.
+_DAMAGE_IN_WRITES: Final = (lmdb.BadValsizeError, lmdb.NotFoundError, lmdb.KeyExistsError)
 
 
 class Summary(NamedTuple):
@@ -343,7 +346,8 @@ class LmdbRecords:
         """
         # Only the writer enlarges the file, so the file cannot be larger than the writer's map.
         is_too_large = isinstance(error, lmdb.MapResizedError) and not self._is_readonly
-        if is_too_large or isinstance(error, _DAMAGE):
+        is_bad_page = kind is StorageFull and isinstance(error, _DAMAGE_IN_WRITES)
+        if is_too_large or is_bad_page or isinstance(error, _DAMAGE):
             return self.damaged(str(error))
         return kind(f"cannot {action} {self.path}: {error}{limit_advice(error)}")
 
