@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
 from raftify.objects.store.records import Changes
 from raftify.objects.store.replica import Replica
+from raftify.raft.service import Service
 from raftify.raft.wire.problem import ProblemKind
-from raftify.testing.simulation import SimulatedNode
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.objects.store.replicas import entry_after
+from tests.support.simulation import simulated
 from tests.support.states import Bank, Members, all_records, replace_records, replicated
 
 Node = SimulatedNode[Replica]
@@ -94,10 +95,12 @@ async def test_a_leader_of_two_that_lacks_a_write_serves_nothing(
 @replicated(Bank, invariants=False, state_check_interval=0)
 async def test_a_leader_whose_rebuild_has_lost_a_write_serves_nothing(members: Members) -> None:
     leader, other, _ = await members.roles()
-    vars(leader.runtime.transfer)["transfer_unless_recent"] = lambda: asyncio.sleep(0)
+    vars(leader.runtime.transfer)["transfer_unless_recent"] = lambda **_: asyncio.sleep(0)
     await lose_a_write(members, leader)
     await leader.raft.make_snapshot()
     leader.machine.damage = "a test"
+    await members.cluster.until(lambda: leader.machine.is_usable)
+    assert await members.read(leader, Bank.balance, "a") == 2
     assert await deposit(members, other) == 3
     await wait_for_equal_records(members)
 
@@ -219,10 +222,29 @@ async def test_leader_changes_neither_prevent_nor_multiply_digests(
     assert [*counts.values()] == [2, 2, 2]
 
 
-@replicated(Bank, 1)
-async def test_a_query_of_the_service_waits_for_a_rebuild(members: Members) -> None:
-    node: Any = await members.cluster.leader()
-    await deposit(members, node)
-    node.machine.damage = "a test"
-    stale = members.callers[node].with_options(stale=True)
-    assert await stale.run(lambda _: stale.read(Bank.balance, "a")) == 1
+@replicated(Bank, 2, invariants=False, state_check_interval=5)
+async def test_a_restart_does_not_forget_a_difference_without_a_majority(members: Members) -> None:
+    leader, wrong = await members.roles()
+    await deposit(members, leader)
+    await asyncio.sleep(2)  # virtual time
+    change_a_value(wrong)
+    await wrong.raft.make_snapshot()
+    vars(leader.runtime.transfer)["transfer_unless_recent"] = lambda **_: asyncio.sleep(0)
+    vars(leader.runtime._runner)["snapshot"] = lambda *_: asyncio.sleep(0)
+    await members.cluster.until(lambda: wrong.machine.is_wrong)
+    await members.restart(wrong)
+    await members.cluster.until(lambda: wrong.runtime.state.leader_id == leader.id)
+    assert wrong.machine.is_wrong
+    del vars(leader.runtime._runner)["snapshot"]
+    await wait_for_equal_records(members)
+    assert await members.read(wrong, Bank.balance, "a") == 1
+
+
+@simulated(1, machine=lambda: Replica(None))
+async def test_a_query_of_a_service_waits_for_a_rebuild(cluster: SimulatedCluster[Replica]) -> None:
+    node = await cluster.leader()
+    replica = node.machine
+    node.raft.serve(Service(start_query=lambda _, done: done.set_result(replica.damage.encode())))
+    await node.raft.read_index()
+    replica.damage = "a test"
+    assert await node.call(lambda raft: raft.query(b"", stale=True)) == b""

@@ -150,6 +150,7 @@ async def test_a_restart_does_not_forget_a_difference_from_the_leader(
         node.crash()
         node.start()
         await cluster.until(lambda: node.runtime.state.leader_id == leader.id)
+        assert node.runtime._runner.condition.has_diverged_file
         with pytest.raises(DeadlineExceeded):
             await node.raft.query(b"", stale=True, timeout=1)
     assert await node.raft.query(b"", timeout=60) == tally(leader).encode()
