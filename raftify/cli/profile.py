@@ -73,7 +73,8 @@ def _read_profile() -> dict[str, Any]:
         if not isinstance(value, str) or not value:
             raise ConfigError(f"{path}: {key} must be a string that is not empty")
         if key in _PATHS:
-            profile[key] = path.parent / user_path(f"{path}: {key}", value, absolute=False)
+            file = value if value.startswith("~") else os.path.join(path.parent, value)  # noqa: PTH118 - keeps "./"
+            profile[key] = user_path(f"{path}: {key}", file, absolute=False)
     return profile
 
 

@@ -93,7 +93,8 @@ def user_path(name: str, value: object, *, absolute: bool = True) -> Path:
         return path
     if not _is_utf8(str(complete)):
         raise _not_utf8(name, str(complete))
-    return complete if absolute else path
+    # `Path` turns "./~" into "~". A second call would mistake that for the home directory.
+    return complete if absolute or str(path).startswith("~") else path
 
 
 def _is_utf8(path: str) -> bool:

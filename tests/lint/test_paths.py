@@ -180,6 +180,13 @@ def test_each_path_of_the_command_line_is_converted(home: Path) -> None:
             parser._get_value(action, NOT_UTF8)
 
 
+def test_a_folder_with_the_name_tilde_is_not_the_home_directory() -> None:
+    """`Path` removes the "./", and the node converts the path of the command line again."""
+    line = ["serve", "--address=a:1", "--cluster=a:1", "--data-dir=./~/data"]
+    given = make_parser().parse_args(line).data_dir
+    assert Config(log_dir=given).log_dir == Path.cwd() / "~" / "data"
+
+
 def test_an_empty_path_is_not_the_working_directory(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["serve", "--address=a:1", "--cluster=a:1", "--data-dir="]) == 2
     assert "--data-dir: the value must be a path, not ''" in capsys.readouterr().err
