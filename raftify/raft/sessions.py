@@ -97,7 +97,7 @@ LEADER_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 0, 0)
 #: Like `LEADER_HEADER`, for an entry that may use a part of the storage reserve.
 RESERVE_HEADER: Final = REQUEST.pack(SESSION_PREFIX, _LEADER, 1, 0)
 #: Begins an urgent entry. The leader replaces this stamp, so the mark is never in the log.
-URGENT_PREFIX: Final = STAMP.pack(SESSION_PREFIX, 0, 1, 0, 0)
+_URGENT_PREFIX: Final = STAMP.pack(SESSION_PREFIX, 0, 1, 0, 0)
 #: The size of the largest urgent entry. Proposals up to this size may also use the space that the
 #: leader keeps free in `max_uncommitted_size`.
 MAX_URGENT_BYTES: Final = 4096
@@ -168,7 +168,12 @@ def with_owner(entry: bytes, owner: bytes) -> bytes:
 
 def as_urgent(entry: bytes) -> bytes:
     """Return the entry of a session with the mark for urgent entries, unless it is too large."""
-    return URGENT_PREFIX + entry[STAMP.size :] if len(entry) <= MAX_URGENT_BYTES else entry
+    return _URGENT_PREFIX + entry[STAMP.size :] if len(entry) <= MAX_URGENT_BYTES else entry
+
+
+def is_urgent_entry(entry: bytes) -> bool:
+    """Return True for a small entry with the mark. A client can also mark a large one."""
+    return entry.startswith(_URGENT_PREFIX) and len(entry) <= MAX_URGENT_BYTES
 
 
 @dataclass(slots=True, eq=False)

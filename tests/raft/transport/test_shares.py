@@ -171,3 +171,52 @@ async def test_an_urgent_stream_without_a_share_has_one_small_batch_at_a_time(
         await other.get_peers(timeout=PATIENCE)
     assert len(pending) == 5
     await asyncio.gather(attacker.close(), other.close())
+
+
+@pytest.mark.real
+async def test_many_urgent_streams_do_not_escape_the_limit_for_proposals(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(propose_server, "MAX_PENDING", 4)
+    one = await machines.start(1)
+    pending: list[asyncio.Future[bytes]] = []
+    one.node.on_propose = lambda _, future: pending.append(future)
+    attacker, other = await RawConnection.open(one.address), connect(one.address, Config())
+    batch = pb.ProposeBatch(items=[pb.ProposeItem(data=RENEWAL)]).SerializeToString()
+    for _ in range(20):
+        await attacker.send_message(attacker.call("ProposeStream", (URGENT,)), batch)
+    await until(lambda: len(pending) >= 8)
+    for _ in range(3):  # the node has time to read further batches
+        await other.get_peers(timeout=PATIENCE)
+    assert len(pending) == 8
+    await asyncio.gather(attacker.close(), other.close())
+
+
+@pytest.mark.real
+async def test_urgent_streams_have_a_separate_limit(machines: Machines) -> None:
+    one = await machines.start(1, config=Config(max_client_calls=3))
+    one.node.on_propose = lambda _, future: future.set_result(b"done")
+    clients = [connect(one.address, Config()) for _ in range(5)]
+    for entry in (OPEN_ENTRY, RENEWAL):
+        for client in clients[:4]:
+            assert await client.propose(entry, timeout=PATIENCE) == b"done"
+        with pytest.raises(Overloaded, match="max_client_calls"):
+            await clients[4].propose(entry, timeout=PATIENCE)
+    await asyncio.gather(*(client.close() for client in clients))
+
+
+@pytest.mark.real
+async def test_a_follower_does_not_forward_large_entries_as_urgent(machines: Machines) -> None:
+    """A client can write the mark into any entry, and all clients share the follower's streams."""
+    config = Config(
+        max_proposal_bytes=MIB, max_grpc_message_bytes=2 * MIB, max_send_queue_bytes=2 * MIB
+    )
+    one = await machines.start(1, config=config)
+    one.node.known[2] = "store-2"
+    one.node.on_propose = lambda _, future: future.set_result(b"done")
+    two = await machines.start(2, config=config)
+    remote = two.transport.connect(one.address, to_id=1)
+    large = [remote.propose(RENEWAL.ljust(MIB), timeout=PATIENCE) for _ in range(3)]
+    assert await remote.propose(RENEWAL, timeout=PATIENCE) == b"done"
+    await asyncio.gather(*large, return_exceptions=True)
+    await remote.close()

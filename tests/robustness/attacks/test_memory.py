@@ -21,7 +21,7 @@ def test_the_formula_has_the_default_settings() -> None:
     assert terms["Data"] * MIB == 2 * (Limits().data_bytes + Limits().history_bytes)
     assert terms["Messages"] * MIB == 4 * config.max_client_bytes
     assert terms["Large response"] * MIB == 2 * config.max_response_bytes
-    assert terms["Calls"] == round(4 * config.max_client_calls * 96 / 1024)
+    assert terms["Calls"] == round(5 * config.max_client_calls * 96 / 1024)
     long_calls = accounts._CAPACITY["long"] // 2 * config.max_client_calls
     assert terms["Long calls"] == round(long_calls * 64 / 1024)
     assert sum(terms.values()) == total

@@ -29,6 +29,7 @@ stream ends with Overloaded. Of these rules, only the one for results applies to
 An *urgent* stream carries the renewals of leases, which must not wait for the unread watches or the
 large writes of their client. Where another stream would wait for the client's share, it waits only
 for its own results. So it has one small batch at a time. A larger batch gets no such preference.
+Neither does a client with 8,192 unfinished proposals, because it could open many urgent streams.
 
 Invariants:
 
@@ -117,7 +118,7 @@ class ProposeSession:
             is_urgent: the caller has marked the stream as urgent.
         """
         self._is_urgent = is_urgent
-        #: The latest batch was small, and on an urgent stream.
+        #: The latest batch does not wait for the share of its caller; see the module's docstring.
         self._has_preference = False
         self._node = node
         self._leader = leader
@@ -210,7 +211,12 @@ class ProposeSession:
             return False
         items = decode_request(pb.ProposeBatch.FromString, self.NAME, data).items
         size = len(data) + len(items) * _PARSED_BYTES
-        self._has_preference = self._is_urgent and len(data) <= 2 * SMALL_BYTES and _is_small(items)
+        self._has_preference = (
+            self._is_urgent
+            and len(data) <= 2 * SMALL_BYTES
+            and _is_small(items)
+            and call.proposals < 2 * MAX_PENDING
+        )
         del data
         await self._start(items, size)
         return True

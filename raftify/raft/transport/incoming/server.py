@@ -320,10 +320,8 @@ class RaftServicer(RaftServiceServicer):
         create = ProposeSession if writes else partial(QuerySession, logger=self._logger)
         urgent = writes and is_urgent(context.invocation_metadata())
         kind: CallKind = "call" if writes else "queries"
-        if urgent and self.services.is_serving:
-            # The renewals of leases count like those of etcd, so that short calls cannot exclude
-            # them. A node without such services has no memory for that many long calls.
-            kind = "long"
+        if urgent:
+            kind = "urgent"
 
         async def write_to_node(results: bytes) -> None:
             # The forwarding member returns a result only after it has applied the entry itself. So

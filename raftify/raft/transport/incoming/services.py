@@ -200,11 +200,6 @@ class GrpcRouter(grpc.GenericRpcHandler):
         #: True while `serve` waits for the short calls at its end.
         self._is_draining = False
 
-    @property
-    def is_serving(self) -> bool:
-        """True while the router has methods."""
-        return bool(self._methods)
-
     def check_writer(self, call: GrpcCall) -> None:
         """Raise PermissionDenied unless the caller may propose."""
         self._servicer.check_writer(call)

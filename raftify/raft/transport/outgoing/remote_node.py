@@ -57,7 +57,7 @@ from raftify.raft.peers import (
     ReservedId,
 )
 from raftify.raft.service import Caller
-from raftify.raft.sessions import URGENT_PREFIX
+from raftify.raft.sessions import is_urgent_entry
 from raftify.raft.transport.connection.channel import Dialer, call_timeout, check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
 from raftify.raft.transport.interface import Handshake
@@ -347,7 +347,7 @@ class GrpcRemoteNode(RpcClient):
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         self._enter_loop()
-        stream = self._urgent if data.startswith(URGENT_PREFIX) else self._proposals
+        stream = self._urgent if is_urgent_entry(data) else self._proposals
         return stream.propose(data, timeout)
 
     def request(

@@ -91,10 +91,10 @@ T = TypeVar("T")
 #: - "call": a short unary call, or a stream of proposals.
 #: - "stream": a call of ReadStream, which waits for a message of `Service.stream`.
 #: - "probe": a health check.
-#: - "long": a `GrpcMethod` that can be idle for any time, such as a watch or a waiting lock. On
-#:   a node with such methods, also a stream of urgent proposals.
+#: - "long": a `GrpcMethod` that can be idle for any time, such as a watch or a waiting lock.
 #: - "queries": the stream of queries that each reading client keeps open.
-CallKind = Literal["call", "stream", "probe", "long", "queries"]
+#: - "urgent": the stream of urgent proposals that each client with a lease keeps open.
+CallKind = Literal["call", "stream", "probe", "long", "queries", "urgent"]
 
 #: The limit for the calls of all callers of one role, in units of `Config.max_client_calls`.
 _CAPACITY: Final[dict[CallKind, int]] = {
@@ -103,6 +103,7 @@ _CAPACITY: Final[dict[CallKind, int]] = {
     "probe": 1,
     "long": 24,
     "queries": 2,
+    "urgent": 2,
 }
 #: The fraction of a connection's calls that can have the kinds "stream" and "long". A client holds
 #: back calls above the limit of its connection, so its short calls need the rest.
@@ -496,14 +497,18 @@ class ClientCall:
             return math.ceil(surplus / 2)
         return math.ceil((surplus - account.certificate.used[resource]) / 3)
 
+    @property
+    def proposals(self) -> int:
+        """The unfinished proposals of the caller, or of all processes with its certificate."""
+        return self.account.group.used["proposals"]
+
     def may_propose(self, limit: int) -> bool:
         """Return True if the caller may start more proposals; `limit` is that of a single caller.
 
         All callers have a common limit, too, because each proposal delays the later entries of the
         log. A caller without proposals can always start some.
         """
-        is_idle = not self.account.group.used["proposals"]
-        return is_idle or self.available("proposals", 2 * limit) > 0
+        return not self.proposals or self.available("proposals", 2 * limit) > 0
 
     def end_proposals(self, count: int) -> None:
         """Record that `count` proposals have their results."""
