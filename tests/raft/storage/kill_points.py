@@ -31,7 +31,7 @@ from raftify.testing.suites.storage_data import describe, take_step
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries
 from tests.support.arguments import directory_and_seeds
 
-_NUMBERS: Final = {
+NUMBERS: Final = {
     "x86_64": {
         "write": 1,
         "lseek": 8,
@@ -54,10 +54,10 @@ _NUMBERS: Final = {
     },
 }.get(platform.machine() if sys.platform == "linux" else "", {})
 
-_NO_NEW_PRIVILEGES, _SET_SECCOMP, _FILTER = 38, 22, 2
-_LOAD, _IF_EQUAL, _IF_AT_LEAST, _RETURN = 0x20, 0x15, 0x35, 0x06
-_ALLOW, _KILL, _FAIL = 0x7FFF0000, 0x80000000, 0x00050000
-_INSTRUCTION: Final = struct.Struct("HBBI")
+NO_NEW_PRIVILEGES, _SET_SECCOMP, _FILTER = 38, 22, 2
+LOAD, IF_EQUAL, _IF_AT_LEAST, RETURN = 0x20, 0x15, 0x35, 0x06
+ALLOW, _KILL, _FAIL = 0x7FFF0000, 0x80000000, 0x00050000
+INSTRUCTION: Final = struct.Struct("HBBI")
 #: LMDB writes only this part of a meta page.
 _META_BYTES: Final = 120
 #: Maximum number of steps that a writer takes after it has installed the filter.
@@ -76,17 +76,17 @@ class Point:
 
     def program(self, error: int) -> bytes:
         """Return a seccomp filter that kills the process, or makes the call fail with `error`."""
-        compare = _IF_EQUAL if self.exactly else _IF_AT_LEAST
+        compare = IF_EQUAL if self.exactly else _IF_AT_LEAST
         instructions = [
-            (_LOAD, 0, 0, 0),
-            (_IF_EQUAL, 0, 3, _NUMBERS[self.call]),
+            (LOAD, 0, 0, 0),
+            (IF_EQUAL, 0, 3, NUMBERS[self.call]),
             # The lower half of the argument, on little-endian machines.
-            (_LOAD, 0, 0, 16 + 8 * self.argument),
+            (LOAD, 0, 0, 16 + 8 * self.argument),
             (compare, 0, 1, self.at_least),
-            (_RETURN, 0, 0, _FAIL | error if error else _KILL),
-            (_RETURN, 0, 0, _ALLOW),
+            (RETURN, 0, 0, _FAIL | error if error else _KILL),
+            (RETURN, 0, 0, ALLOW),
         ]
-        return b"".join(_INSTRUCTION.pack(*one) for one in instructions)
+        return b"".join(INSTRUCTION.pack(*one) for one in instructions)
 
 
 def points(rng: Random) -> list[Point]:
@@ -109,7 +109,7 @@ def points(rng: Random) -> list[Point]:
 
 def is_possible() -> bool:
     """Return True if this machine supports such filters."""
-    if not _NUMBERS or sys.byteorder != "little":
+    if not NUMBERS or sys.byteorder != "little":
         return False
     pid = os.fork()
     if pid == 0:
@@ -127,9 +127,9 @@ def die_at(point: Point, error: int = 0) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
     code = point.program(error)
     buffer = ctypes.create_string_buffer(code, len(code))
-    length = len(code) // _INSTRUCTION.size
+    length = len(code) // INSTRUCTION.size
     header = struct.pack("HxxxxxxQ", length, ctypes.addressof(buffer))
-    if libc.prctl(_NO_NEW_PRIVILEGES, 1, 0, 0, 0) == 0:
+    if libc.prctl(NO_NEW_PRIVILEGES, 1, 0, 0, 0) == 0:
         libc.prctl(_SET_SECCOMP, _FILTER, ctypes.create_string_buffer(header, len(header)), 0, 0)
 
 

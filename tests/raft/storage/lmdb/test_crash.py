@@ -1,8 +1,8 @@
 """Crashes of LmdbStorage: kills at selected system calls, and simulated power failures.
 
-The storage suite kills writers at random times (`test_contract.py`). The simulation of power
-failures depends on the order in which LMDB writes and syncs its pages, which
-`test_pages_are_synced_before_the_meta_page` checks.
+The storage suite kills writers at random times (`test_contract.py`). `sync_points` observes the
+real syncs. `page_images` tears single transactions, and depends on the order in which LMDB writes
+and syncs its pages, which `test_pages_are_synced_before_the_meta_page` checks.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ from tests.support.forked_python import PYTHON
 
 #: RAFTIFY_SOAK multiplies the number of seeds, for long test runs.
 SOAK = int(os.environ.get("RAFTIFY_SOAK", "1"))
+#: The suffixes of the files in which each backend stores entries.
+_SYNCED_FILES = {"lmdb": (".mdb", ".tail"), "rocksdb": (".log",)}
 
 
 @pytest.mark.real
@@ -45,9 +47,19 @@ def test_kill_at_each_system_call_leaves_a_complete_state(
 
 
 @pytest.mark.real
-def test_power_failure_leaves_a_complete_state(
-    tmp_path: Path,
-) -> None:
+@pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
+def test_acknowledged_writes_survive_a_power_failure(tmp_path: Path, backend: str) -> None:
+    """The disk keeps only the data and the names for which the storage has called a sync."""
+    if backend == "rocksdb":
+        pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
+    found = _tally("sync_points", tmp_path / backend, seeds=SOAK)
+    if found == {"impossible": 1}:
+        pytest.skip("this machine does not support seccomp filters")
+    assert found.keys() >= {"directory", ".tmp", *_SYNCED_FILES[backend]}
+
+
+@pytest.mark.real
+def test_a_partly_written_transaction_leaves_a_complete_state(tmp_path: Path) -> None:
     """An incomplete sync and a stale page must be detected."""
     found = _tally("page_images", tmp_path, seeds=2 * SOAK)
     assert found["incomplete_sync: corrupted"] > 100
