@@ -408,6 +408,7 @@ async def test_calls_without_a_leader(server: Server) -> None:
     patient, strict = await server.watch(), await server.watch((("hasleader", "true"),))
     await other.node.raft.quit()
     assert await strict.details() == "etcdserver: no leader"
+    assert await strict.code() is Code.UNAVAILABLE  # the client tries another member
     await patient.write(PROGRESS)
     assert (await patient.read()).header.revision == 1
     await server.call("Range", pb.RangeRequest(key=b"a", serializable=True))

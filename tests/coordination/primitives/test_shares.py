@@ -107,7 +107,10 @@ async def test_unread_watches_stop_neither_another_process_nor_a_renewal(
     await faulty.map("small", int).set("a", 1)
     blocked = asyncio.create_task(faulty.map("small", int).set("a", 2))
     for _ in range(3):
-        assert await caller.call(Coordination.renew_leases, leases) == leases
+        renewal = asyncio.create_task(caller.call(Coordination.renew_leases, leases))
+        done, _ = await asyncio.wait([renewal], timeout=PATIENCE / 2)
+        assert done, "the renewal waits for the share of its process"
+        assert renewal.result() == leases
     renewals = await programs.etcd("LeaseKeepAlive")
     for lease in leases * 2:
         await renewals.write(pb.LeaseKeepAliveRequest(ID=lease))

@@ -56,7 +56,8 @@ async def test_a_lease_ends_within_a_second_after_its_ttl(
         without_leader = cluster.now - lost
     await asyncio.sleep(start + 10 - cluster.now)
     assert node.machine.state.values
-    await cluster.until(lambda: not node.machine.state.values, 1 + without_leader)
+    await asyncio.sleep(1 + without_leader)
+    assert not node.machine.state.values
     index = await cluster.converge()
     await asyncio.sleep(2)
     assert node.machine.last_index <= index

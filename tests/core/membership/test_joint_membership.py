@@ -58,6 +58,10 @@ def test_joint_decisions_need_both_halves() -> None:
     assert raw.raft.raft_log.committed == 2, "only the old half has a quorum"
     acknowledge_append(raw, 4, 3)
     assert raw.raft.raft_log.committed == 3
+    raw.propose(b"", b"y")
+    persist_ready(raw)
+    acknowledge_append(raw, 4, 4)
+    assert raw.raft.raft_log.committed == 3, "only the new half has a quorum"
 
 
 def test_an_explicit_joint_configuration_stays_until_it_is_left() -> None:

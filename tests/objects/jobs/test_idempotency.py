@@ -130,6 +130,16 @@ def test_a_timeout_and_a_full_quota_are_not_stored() -> None:
     assert [method.decode_result(send(session, call, space)) for space in (1000, 0)] == [1, 1]
 
 
+def test_a_key_prevents_a_second_run_for_24_hours() -> None:
+    leader = Stepper(Orders)
+    assert leader.call(Notes.note, 0, key="k") == 1
+    leader.now += 7 * 24 * 3600  # the next leader has a wrong clock
+    for seconds in [3600] * 23 + [3599]:
+        leader.wait(seconds)
+        assert leader.call(Notes.note, 0, key="k") == 1
+    assert leader.notes == [0]
+
+
 def test_keys_expire_in_elapsed_time_and_are_deleted_in_steps() -> None:
     leader = Stepper(Orders)
     for number in range(130):

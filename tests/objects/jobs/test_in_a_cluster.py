@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 import pytest
 
 from raftify import EffectFailure, KeyReused, State, Table, command, context, effect
-from tests.support.states import Members, replicated
+from tests.support.states import Members, replicated, set_wall_clock
 
 charges: list[tuple[str, int]] = []
 
@@ -34,6 +34,16 @@ class Kiosk(State):
         job = context().schedule(timedelta(seconds=seconds), Kiosk.note, text)
         if name:
             job.named(name)
+
+    @command
+    def set_alarms(self, delays: list[float]) -> None:
+        for seconds in delays:
+            time = context().now + timedelta(seconds=seconds)
+            context().schedule(time, Kiosk.ring, time)
+
+    @command
+    def ring(self, time: datetime) -> None:
+        self.note("early" if context().now < time else "due")
 
     @command
     def cancel(self, name: str) -> bool:
@@ -70,6 +80,25 @@ async def test_timers_run_once_in_their_order_after_a_failover(members: Members)
     await members.restart(leader)
     await asyncio.sleep(2)
     assert await events(members) == ["new", "last"]
+
+
+@replicated(Kiosk)
+async def test_a_timer_never_runs_before_its_time(members: Members) -> None:
+    """Each timer wakes the leader shortly before the next one is due."""
+    leader = await members.cluster.leader()
+    await members.call(leader, Kiosk.set_alarms, [1, 1.005, 1.05, 1.5, 2.4])
+    await asyncio.sleep(3)
+    assert await events(members) == ["due"] * 5
+    # The log now gets a time in the future. After the correction, only the leader's clock counts.
+    set_wall_clock(leader, 3600)
+    await members.call(leader, Kiosk.note, "wrong clock")
+    set_wall_clock(leader, 0)
+    await members.call(leader, Kiosk.note_later, 1, "sooner")
+    await members.call(leader, Kiosk.note_later, 2, "later")
+    await asyncio.sleep(1.9)
+    assert "later" not in await events(members)
+    await asyncio.sleep(0.2)
+    assert "later" in await events(members)
 
 
 @replicated(TickingKiosk)

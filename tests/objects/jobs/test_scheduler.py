@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any
 
@@ -132,7 +133,9 @@ async def test_the_end_of_a_term_without_a_crash_counts_against_no_job(
     for number in range(1, MAX_UNFINISHED + 1):
         await members.cluster.until(lambda: begun.count("timer") == number)  # noqa: B023 - called at once
         await interrupt(members, how)
-    await members.cluster.until(lambda: len(begun) == 2 * (MAX_UNFINISHED + 1), 20)
+    with suppress(TimeoutError):
+        await members.cluster.until(lambda: len(begun) == 2 * (MAX_UNFINISHED + 1), 20)
+    assert len(begun) == 2 * (MAX_UNFINISHED + 1), "a job has become a dead letter"
     await asyncio.sleep(8.5)
     assert sorted(await rings(members)) == ["effect", "timer"]
 

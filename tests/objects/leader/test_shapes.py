@@ -227,9 +227,23 @@ async def test_a_lower_version_never_runs(members: Members) -> None:
     assert await deposit(members, b) == 6
 
 
-@pytest.mark.parametrize("seed", range(4))
+async def kill_before_its_response(members: Members, leader: SimulatedNode[Any]) -> None:
+    """Kill the leader when all members have a call whose caller still waits. It will repeat it."""
+    nodes = members.cluster.running()
+    for node in nodes:
+        node.disk_latency = 0.05
+    await members.cluster.until(
+        lambda: min(node.raft.metrics().last_index for node in nodes) > leader.runtime.state.applied
+    )
+    leader.crash()
+    for node in nodes:
+        node.disk_latency = 0.001
+
+
+@pytest.mark.parametrize(("seed", "kills"), [(0, True), (0, False), (1, False), (2, False)])
 @replicated(V1)
-async def test_a_rolling_release_fails_no_request(members: Members, seed: int) -> None:
+async def test_a_rolling_release_fails_no_request(members: Members, seed: int, kills: bool) -> None:
+    """A leader that stops answers its calls first. Only a killed one causes repetitions."""
     loop, nodes = asyncio.get_running_loop(), await members.roles()
     results: list[int] = []
     pauses: list[float] = []
@@ -251,8 +265,10 @@ async def test_a_rolling_release_fails_no_request(members: Members, seed: int) -
         for kind in (V1, V2):
             tasks.create_task(work(kind))
         for number, node in enumerate(nodes[seed % 3 :] + nodes[: seed % 3]):
+            if kills and node.leads:
+                await kill_before_its_response(members, node)
             await members.restart(node, V2)
-            await asyncio.sleep(1)
+            await asyncio.sleep(3 if kills else 1)
             if number == 0:
                 await elect(members, node)
             await asyncio.sleep(0.5)
@@ -262,7 +278,7 @@ async def test_a_rolling_release_fails_no_request(members: Members, seed: int) -
         is_done = True
     assert sorted(results) == list(range(2, len(results) + 2))
     config = members.cluster.config
-    assert max(pauses) < config.raft_config.election_tick * config.tick_interval
+    assert kills or max(pauses) < config.raft_config.election_tick * config.tick_interval
     assert await members.agreed(lambda s: s.customers["ann"]) == NewAccount(len(results) + 1)
     assert not [key for key in all_records(nodes[0].machine) if b"notes" in key]
 

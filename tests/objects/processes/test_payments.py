@@ -67,7 +67,7 @@ class Provider:
             if key not in self._answers:
                 self._answers[key] = f"receipt {len(self._answers)}"
                 self.receipts.setdefault(order, []).append(self._answers[key])
-                if order % 3 == 0:
+                if order % 3 == 0 and self.requests[order] == 1:
                     return
             if not self.may_answer.is_set():
                 self.is_held.set()

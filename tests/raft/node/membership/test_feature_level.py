@@ -5,6 +5,7 @@ Decision 0022 has the rules. The tests pretend that this release has a second le
 
 from __future__ import annotations
 
+import asyncio
 import sys
 from dataclasses import replace
 
@@ -124,7 +125,9 @@ async def test_nodes_stop_at_an_entry_of_a_newer_release(cluster: SimulatedClust
         context.raw.propose_batch([entry])
 
     context.queue.put_call(propose)
+    await asyncio.sleep(10)  # the followers first need a new leader that commits the entry
     for node in list(cluster.nodes.values())[:2]:
+        assert not node.running
         with pytest.raises(StorageError, match="written by a newer release"):
             await node.outcome()
 
@@ -138,8 +141,11 @@ def test_releases_with_a_common_level_can_communicate(
     handshake = replace(OWN, feature_level=lowest, max_feature_level=highest)
     given = peer_metadata(handshake)
     if accepted:
-        assert read_handshake(given) == handshake
-        check_caller(given, replace(OWN, from_id=2))
+        try:
+            assert read_handshake(given) == handshake
+            check_caller(given, replace(OWN, from_id=2))
+        except PeerRejected as error:
+            pytest.fail(f"the releases have a common level, but {error}")
         return
     for check in (read_handshake, lambda fields: check_caller(fields, OWN)):
         with pytest.raises(PeerRejected, match=f"levels {lowest} to {highest}, .* 1 to 1: install"):

@@ -164,6 +164,7 @@ async def test_a_working_majority_continues_beside_a_recovered_member(
         set_known([a], [a])
     a.start()
     await asyncio.sleep(20)
+    assert (b.failure, c.failure) == (None, None)
     await b.stop()  # an election does not end the old cluster either
     await start(b)
     assert await can_write(c)

@@ -271,6 +271,6 @@ async def test_fencing_tokens_exceed_those_of_lost_clusters(machines: Machines) 
                 async with cluster.lock("report") as lease:
                     tokens.append(lease.token)
                 if count:
+                    assert tokens[-2] < tokens[-1]
                     with pytest.raises(ChangesLost):
                         await anext(numbers.watch(after=tokens[-2]))
-    assert tokens[0] < tokens[1] < tokens[2]

@@ -65,6 +65,48 @@ def move(machine: Machine, address: str = "") -> None:
 async def test_an_old_answer_does_not_allow_a_second_cluster(
     cluster: Cluster, client: Client
 ) -> None:
+    """A, B and C answer each other that they are new. A is cut off, starts again with cluster=[A],
+    and writes. B and C still have its answer, and are a majority."""
+    a, b, c = machines = add_machines(cluster)
+    for machine in machines:
+        machine.start()
+    await asyncio.sleep(0.8)
+    assert all(machine.runtime._discovery.plan() for machine in machines)
+    cluster.network.isolate(a.name)
+    a.crash()
+    set_known([a], [a])
+    await start(a)
+    assert await client.write(a)
+    await asyncio.sleep(20)
+    assert not has_log(b)
+    assert not has_log(c)
+    cluster.heal()
+    await ready(*machines)
+    await client.check(*machines)
+
+
+@with_machines()
+async def test_a_majority_of_new_nodes_creates_no_second_cluster(
+    cluster: Cluster, client: Client
+) -> None:
+    """All have the list [A, B, C]. B and C lose their disks while A is cut off."""
+    a, b, c = machines = add_machines(cluster)
+    await start(*machines)
+    assert await client.write(a)
+    cluster.network.isolate(a.name)
+    for machine in (b, c):
+        machine.wipe()
+        machine.start()
+    await asyncio.sleep(20)
+    assert not await client.write(b)
+    assert not has_log(b)
+    assert not has_log(c)
+
+
+@with_machines()
+async def test_new_nodes_wait_for_a_node_that_has_another_list(
+    cluster: Cluster, client: Client
+) -> None:
     """A starts with cluster=[A] and writes; B has an old answer of A; C starts; B and C have the
     list [A, B, C]."""
     a, b, c = machines = add_machines(cluster)
