@@ -1,9 +1,11 @@
-"""Execute fault runs until one fails. `run.py` starts this program in a copy of the package.
+"""Execute fault runs or a test until one fails. `run.py` starts it in a copy of the package.
 
     python -m scripts.mutation.hunt RUN SEED ...
+    python -m scripts.mutation.hunt test ID
 
 RUN is a key of `table.RUNS`. Prints one line of JSON for each seed: null if it has passed, and
-otherwise a description of the failure, which is the last line.
+otherwise a description of the failure, which is the last line. ID selects a test of pytest. All
+its cases together get one such line.
 """
 
 from __future__ import annotations
@@ -11,12 +13,17 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import re
 import signal
 import sys
+import tempfile
 import traceback
 from collections.abc import Iterable
+from contextlib import redirect_stdout
 from types import FrameType
 from typing import Any
+
+import pytest
 
 from raftify.errors import RaftifyError
 from raftify.testing.history import Inconclusive
@@ -26,6 +33,8 @@ from scripts.mutation.table import RUNS
 _SEED_SECONDS = 120
 #: Code that is written wrongly raises these exceptions.
 _CODE_ERRORS = (AttributeError, ImportError, LookupError, NameError, TypeError, ValueError)
+#: An assertion that fails in these packages is no check of a test.
+_NO_CHECKS = ("raftify.", "tests.support.plugins.")
 
 
 def main(run: str, seeds: Iterable[int]) -> None:
@@ -51,6 +60,44 @@ def _on_timeout(_signal: int, _frame: FrameType | None) -> None:
     os._exit(0)
 
 
+def run_test(test: str) -> None:
+    """Run the cases of a test until one fails, and print the result."""
+    plugin = _FirstFailure()
+    with tempfile.TemporaryDirectory() as folder, redirect_stdout(sys.stderr):
+        options = ["-qx", "--tb=no", "-pno:cacheprovider", f"--basetemp={folder}"]
+        status = pytest.main([*options, test], [plugin])
+    if status != pytest.ExitCode.OK and plugin.failure is None:
+        sys.exit(f"pytest cannot run {test}")
+    print(json.dumps(plugin.failure), flush=True)
+
+
+class _FirstFailure:
+    """A plugin for pytest that describes the first case that fails."""
+
+    failure: dict[str, Any] | None = None
+
+    def pytest_exception_interact(self, node: object, call: pytest.CallInfo[Any]) -> None:
+        if self.failure is None and isinstance(node, pytest.Item) and call.excinfo is not None:
+            error = call.excinfo.value
+            while isinstance(error, BaseExceptionGroup):
+                error = error.exceptions[0]
+            self.failure = describe_error(error)
+            self.failure["test"] = node.nodeid
+            self.failure["is_assertion"] = call.when == "call" and is_assertion(error)
+
+
+def is_assertion(error: BaseException) -> bool:
+    """Return True if a check of a test has raised `error`: `assert`, or `pytest.raises`.
+
+    An `assert` in the package is no such check, unless it is in `raftify.testing`. The plugins of
+    the tests raise the same exception as `pytest.raises`, for example at a time limit.
+    """
+    modules = (frame.f_globals["__name__"] for frame, _ in traceback.walk_tb(error.__traceback__))
+    *_, source = (name for name in modules if not name.startswith("_pytest."))
+    is_check = source.startswith("raftify.testing.") or not source.startswith(_NO_CHECKS)
+    return is_check and isinstance(error, AssertionError | pytest.fail.Exception)
+
+
 def describe_error(error: BaseException) -> dict[str, Any]:
     """Return which invariant or exception detected the fault, and its message.
 
@@ -66,7 +113,10 @@ def describe_error(error: BaseException) -> dict[str, Any]:
         if isinstance(cause, _CODE_ERRORS) and not isinstance(cause, RaftifyError)
         for frame in traceback.extract_tb(cause.__traceback__)[-1:]
     }
-    return {"kind": str(kind), "what": text.splitlines()[0][:300], "code_errors": code_errors}
+    # A test that runs a program reports its traceback. The exception follows the frames.
+    printed = re.search(r"(?m)^ *([\w.]+: .*)", text) if text.startswith("Traceback") else None
+    what = printed[1] if printed else text.splitlines()[0]
+    return {"kind": str(kind), "what": what[:300], "code_errors": code_errors}
 
 
 def _with_causes(error: BaseException) -> list[BaseException]:
@@ -78,4 +128,7 @@ def _with_causes(error: BaseException) -> list[BaseException]:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], map(int, sys.argv[2:]))
+    if sys.argv[1] == "test":
+        run_test(sys.argv[2])
+    else:
+        main(sys.argv[1], map(int, sys.argv[2:]))

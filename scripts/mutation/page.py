@@ -21,6 +21,10 @@ The program then executes [fault runs](../../testing/fault-runs.md) of the kind 
 until one fails that passes without the fault. It tries the seed that has found the fault before,
 then 1, 2, 3 and so on. Each section is a file in `scripts/mutation/faults`.
 
+The faults in "Promises" break the promises of [Guarantees](../../testing/guarantees.md).
+Each test in their column "Run" must fail by an assertion, and pass without the fault. Another
+exception or a time limit does not count. Their "Origin" is the beginning of the promise.
+
 - "Origin" is a section of the Raft paper or thesis, a rule of raftify, or an issue of a system that
   had this bug.
 - "Found by" is an invariant of `raftify/testing/invariants`, a check of `raftify/testing/history`
@@ -30,7 +34,8 @@ then 1, 2, 3 and so on. Each section is a file in `scripts/mutation/faults`.
   tests or the faults. "+" means that there were uncommitted changes.
 """
 _ROW = re.compile(
-    r"^\| (?P<name>[^|]+) \|[^|]+\| \w+ \| (?:seed (?P<seed>\d+)|not found by (?P<tried>\d+) seeds)"
+    r"^\| (?P<name>[^|]+) \|[^|]+\|[^|]+"
+    r"\| (?:seed (?P<seed>\d+)|not found by (?P<tried>\d+) seeds|found|not found)"
     r" \| (?P<kind>[^|]*) \| (?P<commit>[^ |]+)",
     re.MULTILINE,
 )
@@ -38,7 +43,13 @@ _ROW = re.compile(
 
 @dataclass(frozen=True)
 class Verdict:
-    """The result for one fault at `commit`: `seed` has found it, or the seeds 1 to `tried` not."""
+    """The result for one fault at `commit`.
+
+    Args:
+        seed: the seed that has found it. None for a fault with tests.
+        kind: the check or the exception that has found it. Empty if it was not found.
+        tried: the seeds from 1 to this number have not found it.
+    """
 
     commit: str
     seed: int | None = None
@@ -66,7 +77,7 @@ def write(
     """Write the page. Only the verdicts of `commit` count as current."""
     known = [verdicts[fault.name] for fault in faults if fault.name in verdicts]
     current = [verdict for verdict in known if verdict.commit == commit]
-    found = sum(verdict.seed is not None for verdict in current)
+    found = sum(bool(verdict.kind) for verdict in current)
     counts = (
         f"There are {len(faults)} faults. At commit {commit}, {found} were found, "
         f"{len(current) - found} were not found, and {len(faults) - len(current)} were not tested. "
@@ -77,7 +88,8 @@ def write(
         lines += ["", f"## {part.capitalize()}", ""]
         lines += ["| Fault | Origin | Run | Result | Found by | Commit |", "| --- " * 6 + "|"]
         for fault in group:
-            cells = fault.name, fault.origin, fault.run, *_cells(verdicts.get(fault.name), commit)
+            run = fault.run or ", ".join(f"`{test}`" for test in fault.tests)
+            cells = fault.name, fault.origin, run, *_cells(verdicts.get(fault.name), commit)
             lines.append(f"| {' | '.join(cells)} |")
     unfinished = path.with_suffix(".tmp")
     unfinished.write_text("\n".join(lines) + "\n", encoding="utf-8")
@@ -87,6 +99,11 @@ def write(
 def _cells(verdict: Verdict | None, commit: str) -> tuple[str, str, str]:
     if verdict is None:
         return "not tested", "", ""
-    seed, note = verdict.seed, "" if verdict.commit == commit else " (earlier)"
-    result = f"not found by {verdict.tried} seeds" if seed is None else f"seed {seed}"
+    note = "" if verdict.commit == commit else " (earlier)"
+    if verdict.seed is not None:
+        result = f"seed {verdict.seed}"
+    elif verdict.tried:
+        result = f"not found by {verdict.tried} seeds"
+    else:
+        result = "found" if verdict.kind else "not found"
     return result, verdict.kind.replace("|", "/"), verdict.commit + note

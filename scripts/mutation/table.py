@@ -3,14 +3,20 @@
 Each `faults/*.toml` is a part, and has a list `fault`. An item has a `name`, an `origin` (a section
 of the paper or thesis, a rule of raftify, or an issue of a system that had this bug), the `run`
 that must find it, a `file`, and the texts `old` and `new`. An optional list `also` has more edits.
+
+A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin` and `run`,
+it has the first words of its `promise`, and a list of `tests` that the page names for this promise.
+Each of them must find it.
 """
 
 from __future__ import annotations
 
+import re
 import tomllib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -63,9 +69,11 @@ class Fault:
     """An error that can be added to the source code.
 
     Args:
+        origin: the source of the rule that it breaks, or the first words of the promise.
         part: the name of its table.
-        run: the key in `RUNS` of the runs that must find it.
+        run: the key in `RUNS` of the runs that must find it. Empty if it has `tests`.
         edits: applied together, in this order.
+        tests: the names of the test functions that must find it.
     """
 
     name: str
@@ -73,6 +81,7 @@ class Fault:
     part: str
     run: str
     edits: tuple[Edit, ...]
+    tests: tuple[str, ...] = ()
 
     @property
     def paths(self) -> list[Path]:
@@ -132,8 +141,32 @@ def load(names: Sequence[str] | None = None) -> list[Fault]:
                 Edit(Path("raftify", each["file"]), each["old"], each["new"])
                 for each in (one, *one.get("also", ()))
             ]
-            faults.append(Fault(one["name"], one["origin"], part, one["run"], tuple(edits)))
+            origin = one["promise" if "tests" in one else "origin"]
+            tests = tuple(one.get("tests", ()))
+            faults.append(Fault(one["name"], origin, part, one.get("run", ""), tuple(edits), tests))
     return faults
+
+
+def locate(test: str) -> str:
+    """Return pytest's id of the test function with the name `test`.
+
+    Raises:
+        InvalidFault: there is not exactly one such function.
+    """
+    files = _test_files().get(test, [])
+    if len(files) != 1:
+        raise InvalidFault(f"{len(files)} files define {test} instead of one; adjust the name")
+    return f"{files[0]}::{test}"
+
+
+@cache
+def _test_files() -> dict[str, list[str]]:
+    """Return the files that define each test function."""
+    files: dict[str, list[str]] = {}
+    for path in ROOT.glob("tests/**/test_*.py"):
+        for name in re.findall(r"def (test_\w+)\(", path.read_text(encoding="utf-8")):
+            files.setdefault(name, []).append(path.relative_to(ROOT).as_posix())
+    return files
 
 
 def chosen(faults: Sequence[Fault], words: Sequence[str]) -> list[Fault]:

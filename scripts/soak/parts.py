@@ -52,7 +52,7 @@ class Part:
     @property
     def runs_tests(self) -> bool:
         """False if the command does not run pytest, so that no `test_*.py` affects its result."""
-        return self.summary == _PYTEST
+        return self.summary == _PYTEST or self.name == "mutants"
 
 
 _MODULE = ".venv/bin/python -m"
