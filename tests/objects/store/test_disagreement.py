@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 
 import pytest
 
@@ -117,7 +118,9 @@ def test_a_follower_that_lacks_a_write_reports_it_and_is_repaired(
         await lose_a_write(members, stale)
         assert await deposit(members, leader) == 3
         reading = asyncio.create_task(members.read(stale, Bank.balance, "a"))
-        await members.cluster.until(lambda: stale.runtime._runner.condition.is_disputed)
+        with suppress(TimeoutError):
+            await members.cluster.until(lambda: stale.runtime._runner.condition.is_disputed, 5)
+        assert stale.runtime._runner.condition.is_disputed
         report = stale.runtime.report()
         assert report.state_differences == 1
         assert ProblemKind.STATE_MACHINE in [each.kind for each in stale.raft.metrics().problems]
