@@ -124,7 +124,7 @@ PARTS = (
     Part("disks/crashes", 11, f"{_MODULE} tests.testing.simulation.crash_sweep --seeds 15",
          (*_HELPERS, "tests/testing/simulation"), "^crashes, all survived: .*"),
     Part("disks/bit-flips", 8, f"{_MODULE} tests.robustness.bit_flips.survey",
-         (*_HELPERS, "raftify", "tests/robustness/bit_flips", "tests/objects/store/replicas.py"),
+         (*_HELPERS, "raftify", "tests/robustness/bit_flips"),
          r"^\w+: \d+ flips|^failed: \d+"),
     Part("etcd/clients", 15, "make test-external WHAT=etcd_clients", _EXTERNAL, _PYTEST),
     Part("etcd/kubernetes", 5,

@@ -14,9 +14,9 @@ from raftify.objects.store.replica import Replica
 from raftify.raft.service import Service
 from raftify.raft.wire.problem import ProblemKind
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from tests.objects.store.replicas import entry_after
 from tests.support.simulation import simulated
 from tests.support.states import Bank, Members, all_records, replace_records, replicated
+from tests.support.storage.replicas import entry_after
 
 Node = SimulatedNode[Replica]
 

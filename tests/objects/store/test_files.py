@@ -1,21 +1,17 @@
-"""The files of a running member are copied or removed, and its process reaches its limits."""
+"""The files of the records are copied or removed, and the process reaches its limits."""
 
 from __future__ import annotations
 
-import asyncio
 import mmap
 import os
 import resource
 import shutil
 import subprocess
 import sys
-import threading
-import time
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
 
 import pytest
 
@@ -24,14 +20,9 @@ from raftify.objects.store.directory import open_readers
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.records import Changes
 from raftify.objects.store.replica import Replica
-from raftify.raft.node.shared import periodic
-from tests.objects.leader.hazards import Hazards
-from tests.objects.leader.single import single
-from tests.objects.store.replicas import apply, contents, file_of
 from tests.support.forked_python import PYTHON
-from tests.support.other_programs import delete, replace_by_copy, truncate
-from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
-from tests.support.simulation import until
+from tests.support.storage.other_programs import delete, replace_by_copy, truncate
+from tests.support.storage.replicas import apply, contents, file_of
 
 pytestmark = [pytest.mark.real, pytest.mark.skipif(sys.platform != "linux", reason="uses /proc")]
 
@@ -102,45 +93,6 @@ def test_a_read_of_a_child_sees_one_state_after_the_child_has_copied_the_files(
 
 
 # -- deleted and replaced files -------------------------------------------------------------
-
-
-def find(directory: Path, pattern: str) -> Path:
-    return next(directory.glob(pattern))
-
-
-def is_rebuilt(replica: Replica, old: object) -> bool:
-    return replica.records is not old and replica.is_usable
-
-
-HARMS = [
-    ("records", delete),
-    ("records/*.mdb", delete),
-    ("records/*.mdb", replace_by_copy),
-    ("records/*-lock", delete),
-    ("records/*-lock", replace_by_copy),
-]
-
-
-@pytest.mark.parametrize("has_child", [False, True])
-async def test_a_member_rebuilds_records_that_another_program_has_removed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_child: bool
-) -> None:
-    monkeypatch.setattr(periodic, "_DIRECTORY_CHECK_INTERVAL", 0.05)
-    async with single(Hazards, tmp_path, subprocess=has_child) as node:
-        replica = node.raft.state_machine()
-        count = await node.call(Hazards.add)
-        for pattern, harm in HARMS:
-            # In the second round, the command needs a file that the child has not opened yet.
-            for has_command in (False, True):
-                old = replica.records
-                harm(find(tmp_path, pattern))
-                if has_command:
-                    count += 1
-                    assert await node.call(Hazards.add) == count
-                await until(partial(is_rebuilt, replica, old), 20)
-        (tmp_path / "records" / "CURRENT").unlink()
-        assert await node.call(Hazards.add) == count + 1
-        assert not replica.problems
 
 
 @pytest.mark.parametrize("pattern", ["*.mdb", "*-lock"])
@@ -298,23 +250,3 @@ def test_a_write_beyond_the_limit_for_files_names_it_and_can_be_repeated(replica
         grow(replica, 4)
     grow(replica, 2)
     assert len(contents(replica.reader())) == replica.head.revision == 4
-
-
-async def test_a_member_without_free_threads_continues_when_it_has_some(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with single(Hazards, tmp_path, subprocess=False) as node:
-        await node.call(Hazards.add)
-        with monkeypatch.context() as patch:
-            patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
-            # Two reads that overlap, and the first snapshot, need new threads.
-            reads = asyncio.gather(*(node.read(slow_count) for _ in range(2)))
-            snapshot = asyncio.create_task(node.raft.make_snapshot())
-            await until(lambda: snapshot.done() or caplog.text.count("ulimit -u") >= 2, 20)
-        assert await reads == [1, 1]
-        await snapshot
-
-
-def slow_count(state: Hazards) -> int:
-    time.sleep(0.1)
-    return state.count

@@ -37,8 +37,8 @@ from raftify.objects.store.records import (
 )
 from raftify.objects.store.replica import Replica
 from raftify.objects.store.snapshot import MAGIC
-from tests.objects.store.replicas import apply, contents, entry_after, file_of, flip_bit
-from tests.support.lmdb_layout import Layout, flip_at
+from tests.support.storage.lmdb_layout import Layout, flip_at
+from tests.support.storage.replicas import apply, contents, entry_after, file_of, flip_bit
 
 
 @pytest.fixture

@@ -28,11 +28,11 @@ from raftify.objects.store.records import HEAD, Changes
 from raftify.objects.store.replica import Replica
 from raftify.raft.wire.problem import Problem, ProblemKind
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from tests.objects.store.replicas import contents, file_of, flip_bit, write
-from tests.support.lmdb_layout import Layout
 from tests.support.local_cluster import LocalCluster
 from tests.support.simulation import simulated, until
 from tests.support.small_disk import small_disk
+from tests.support.storage.lmdb_layout import Layout
+from tests.support.storage.replicas import contents, file_of, flip_bit, write
 
 Cluster = SimulatedCluster[Replica]
 Member = SimulatedNode[Replica]

@@ -17,7 +17,7 @@ from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.lmdb.storage import LmdbStorage
 from raftify.raft.storage.memory import MemStorage
 from tests.raft.storage.making import IDENTITY, MEMBERS
-from tests.support.other_programs import delete, replace_by_copy, truncate
+from tests.support.storage.other_programs import delete, replace_by_copy, truncate
 
 pytestmark = pytest.mark.skipif(
     sys.platform == "win32", reason="Windows removes no file that is open"

@@ -25,8 +25,8 @@ from raftify.errors import RaftifyError, StorageCorrupted, StorageError
 from raftify.objects.store.records import END, FRAMEWORK, Changes, after_prefix
 from raftify.objects.store.replica import Replica
 from raftify.raft.storage.interface import WriteBatch
-from tests.objects.store.replicas import apply
 from tests.robustness.bit_flips.flips import Flip, Result
+from tests.support.storage.replicas import apply
 
 #: The child is ended if one flip takes longer.
 _HANG_SECONDS = 30

@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 from random import Random
 
-from tests.support.lmdb_layout import Layout, flip_at
+from tests.support.storage.lmdb_layout import Layout, flip_at
 
 
 class Result(Enum):

@@ -34,7 +34,7 @@ from raftify.raft.storage.history.backup_file import (
     read_backup,
 )
 from raftify.raft.wire.records import BackupChunk
-from tests.support.lmdb_layout import flip_at
+from tests.support.storage.lmdb_layout import flip_at
 from tests.tools.cli.log_directories import sample
 
 Capture = pytest.CaptureFixture[str]

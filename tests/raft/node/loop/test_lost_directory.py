@@ -14,8 +14,8 @@ from raftify.errors import StorageError
 from raftify.raft.node.shared import periodic
 from raftify.raft.storage.records.directory import FileIdentity
 from tests.support.local_cluster import LocalCluster
-from tests.support.other_programs import delete, truncate
 from tests.support.simulation import until
+from tests.support.storage.other_programs import delete, truncate
 
 pytestmark = [
     pytest.mark.real,

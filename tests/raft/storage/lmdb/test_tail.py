@@ -26,7 +26,7 @@ from raftify.raft.storage.records.tail import PAGE_BYTES
 from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.disk.files import ProcessIsDead
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries
-from tests.support.other_programs import delete, replace_by_copy, truncate
+from tests.support.storage.other_programs import delete, replace_by_copy, truncate
 
 #: The first append creates the file, so the entries from 3 to `LAST` are only there.
 LAST = 7

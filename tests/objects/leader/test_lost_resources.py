@@ -1,0 +1,85 @@
+"""A running leader loses the files of its records, or cannot start threads."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+import time
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from raftify.objects.store.replica import Replica
+from raftify.raft.node.shared import periodic
+from tests.objects.leader.hazards import Hazards
+from tests.objects.leader.single import single
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+from tests.support.simulation import until
+from tests.support.storage.other_programs import delete, replace_by_copy
+
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.skipif(sys.platform == "win32", reason="deletes open files"),
+]
+
+
+def find(directory: Path, pattern: str) -> Path:
+    return next(directory.glob(pattern))
+
+
+def is_rebuilt(replica: Replica, old: object) -> bool:
+    return replica.records is not old and replica.is_usable
+
+
+HARMS = [
+    ("records", delete),
+    ("records/*.mdb", delete),
+    ("records/*.mdb", replace_by_copy),
+    ("records/*-lock", delete),
+    ("records/*-lock", replace_by_copy),
+]
+
+
+@pytest.mark.parametrize("has_child", [False, True])
+async def test_a_member_rebuilds_records_that_another_program_has_removed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_child: bool
+) -> None:
+    monkeypatch.setattr(periodic, "_DIRECTORY_CHECK_INTERVAL", 0.05)
+    async with single(Hazards, tmp_path, subprocess=has_child) as node:
+        replica = node.raft.state_machine()
+        count = await node.call(Hazards.add)
+        for pattern, harm in HARMS:
+            # In the second round, the command needs a file that the child has not opened yet.
+            for has_command in (False, True):
+                old = replica.records
+                harm(find(tmp_path, pattern))
+                if has_command:
+                    count += 1
+                    assert await node.call(Hazards.add) == count
+                await until(partial(is_rebuilt, replica, old), 20)
+        (tmp_path / "records" / "CURRENT").unlink()
+        assert await node.call(Hazards.add) == count + 1
+        assert not replica.problems
+
+
+async def test_a_member_without_free_threads_continues_when_it_has_some(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with single(Hazards, tmp_path, subprocess=False) as node:
+        await node.call(Hazards.add)
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
+            # Two reads that overlap, and the first snapshot, need new threads.
+            reads = asyncio.gather(*(node.read(slow_count) for _ in range(2)))
+            snapshot = asyncio.create_task(node.raft.make_snapshot())
+            await until(lambda: snapshot.done() or caplog.text.count("ulimit -u") >= 2, 20)
+        assert await reads == [1, 1]
+        await snapshot
+
+
+def slow_count(state: Hazards) -> int:
+    time.sleep(0.1)
+    return state.count
