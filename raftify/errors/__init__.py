@@ -144,7 +144,8 @@ class QuotaExceeded(ProposalDropped):
     """The leader or a majority has too little storage space. The message names the nodes.
 
     Retry later: a snapshot may free space. Otherwise free disk space or increase
-    `Config.lmdb_map_size`. Reads and membership changes continue.
+    `Config.lmdb_map_size`. Reads and membership changes continue. Only if a full disk keeps a
+    member from applying a committed entry do its linearizable reads fail with this error, too.
 
     The coordination service also raises it at its data quota: delete keys, or raise the quota.
     """

@@ -193,7 +193,7 @@ class Reads:
         if len(self._slow) >= MAX_SLOW:
             self._queue.extend(filterfalse(self._may_run, group.waiting))
             group.waiting = deque(filter(self._may_run, group.waiting))
-        if self._replica.is_usable:
+        if not self._replica.damage:
             group.usable_records = self._replica.records
         slow = None
         thread = self._idle.pop() if self._idle else self._threads.create()
@@ -303,11 +303,11 @@ class Reads:
     def _must_repeat(self, group: _Group) -> bool:
         """Return True if the store may have been unusable since the start of `group`."""
         replica = self._replica
-        was_usable = replica.is_usable and replica.records is group.usable_records
+        was_usable = not replica.damage and replica.records is group.usable_records
         return not was_usable and not self._is_closed
 
     def _must_wait_for_store(self) -> bool:
-        return not self._replica.is_usable and not self._is_closed
+        return bool(self._replica.damage) and not self._is_closed
 
     def _postpone(self, read: _Read) -> None:
         """Run `read` again when the store is usable. One task waits for all postponed reads."""

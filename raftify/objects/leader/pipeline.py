@@ -21,7 +21,8 @@ overlay, and runs the requests again. The callers notice only a delay.
 description of this leader's class. `shapes.py` decides whether the leader stores it, transfers its
 role, or refuses the commands. They also wait during a leader transfer, while the store is not
 usable, and while the members compare their positions. On a follower and at the end of the term, the
-queued requests fail with NotLeader, so their callers go to the next leader.
+queued requests fail with NotLeader, so their callers go to the next leader. While the disks have no
+space for any entry, they fail with QuotaExceeded.
 
 The pipeline checks the time limit of each command, by default 5 s. After the limit, it drops the
 whole batch and executes it again. The slow command then gets CommandFailed without running. If
@@ -99,7 +100,7 @@ _MAX_ENTRIES: Final = 4
 #: calls of a cluster with distant members would wait for a further round trip.
 _GATHER_SECONDS: Final = 0.02
 #: Seconds between two checks of the conditions that have no event: the time limit of a command,
-#: the role of the node, and whether the store is usable.
+#: the role of the node, the free space, and whether the store is usable.
 _CHECK_INTERVAL: Final = 0.05
 #: Seconds before requests are executed again after a refused entry.
 _RESET_DELAY: Final = 0.01
@@ -169,7 +170,7 @@ class Pipeline:
         #: The running or the last execution.
         self._job: asyncio.Future[Batch] | None = None
         self._time_limit: _TimeLimit | None = None
-        self._role_check: asyncio.TimerHandle | None = None
+        self._queue_check: asyncio.TimerHandle | None = None
         #: `lead` is running. It starts a moment after the node has become leader.
         self._is_leading = False
         #: The overlay has changes that may never be applied.
@@ -186,7 +187,7 @@ class Pipeline:
     def close(self) -> None:
         """End the timers, also the time limit of a running job. The node has stopped."""
         self._watchdog.close()
-        for handle in (self._job, *self._warning_ends.values()):
+        for handle in (self._job, self._queue_check, *self._warning_ends.values()):
             if handle is not None:
                 handle.cancel()
 
@@ -219,22 +220,34 @@ class Pipeline:
                 each.clear()
                 each.extend(waiting)
         queue.append((future, request))
-        if self._is_leading:
+        if self._is_leading or self._raft.is_leader():
             self._changed.set()
-        elif self._role_check is None:
-            self._check_role()
+            self._check_queue_later()
+        else:
+            self._refuse_queued(NotLeader())
         return future
 
-    def _check_role(self) -> None:
-        """Refuse the queued requests if this node does not lead. Repeat this until `lead` runs.
+    def _check_queue_later(self) -> None:
+        if self._queue_check is None:
+            self._queue_check = self._loop.call_later(_CHECK_INTERVAL, self._check_queue)
+
+    def _check_queue(self) -> None:
+        """Refuse the queued requests if they cannot be executed. Repeat this while there are any.
 
         A new leader can lose its role before `lead` is called. Nothing else would answer them then.
+        On full disks, `lead` can wait for an earlier entry until there is space.
         """
-        self._role_check = None
-        if not self._raft.is_leader():
-            self._refuse_queued(NotLeader())
+        self._queue_check = None
+        if not self._queue and not self._steps:
+            return
+        if self._raft.is_leader():
+            try:
+                self._raft.leadership(self._raft.metrics().term).check_space()
+            except QuotaExceeded as error:
+                self._refuse_queued(error)
         elif not self._is_leading:
-            self._role_check = self._loop.call_later(_CHECK_INTERVAL, self._check_role)
+            self._refuse_queued(NotLeader())
+        self._check_queue_later()
 
     def _refuse_queued(self, error: RaftifyError) -> None:
         for queue in (self._queue, self._steps):
@@ -260,6 +273,7 @@ class Pipeline:
         """Return `calls` to the front of their queues, in their order."""
         for call in reversed(calls):
             (self._steps if call[1].is_step else self._queue).appendleft(call)
+            self._check_queue_later()
 
     # -- execute ----------------------------------------------------------------------------
 
@@ -430,7 +444,7 @@ class Pipeline:
     async def _wait_for_store(self, leadership: Leadership) -> None:
         """Wait while the store is rebuilt, lacks space, or is compared with the other members.
 
-        In the first two cases, layer 1 transfers the role meanwhile.
+        In the first two cases, layer 1 transfers the role meanwhile if another voter is better.
         """
         # Another thread changes `is_usable`, so there is no event to wait for.
         while not (self._replica.is_usable and leadership.is_confirmed):  # noqa: ASYNC110

@@ -70,6 +70,14 @@ class Leadership:
         """
         return self._node.positions.is_confirmed
 
+    def check_space(self) -> None:
+        """Raise QuotaExceeded if this leader or a quorum has no space for any entry.
+
+        Even `append` with `use_reserve` fails then, and earlier entries can wait for space. So
+        refuse the requests that wait for these entries, instead of letting them time out.
+        """
+        self._node.quota.check(0, 1, use_reserve=True)
+
     @property
     def is_transferring(self) -> bool:
         """True while this node transfers its leadership or stops. `append` may be refused then.

@@ -506,6 +506,7 @@ class RaftNode(Generic[Machine_co]):
             self._clock.on_tick,
             self.service.on_tick,
             self.api.on_tick,
+            self.reads.refuse_without_space,
             self._comparison.on_tick,
             self._persistent.on_tick,
             self._probes.on_tick,
@@ -525,7 +526,7 @@ class RaftNode(Generic[Machine_co]):
         }
         if self.positions.is_enabled:
             coroutines["positions"] = self.positions.run()
-        if self.quota.is_enabled:
+        if self.quota.is_enabled or self._runner.persistent is not None:
             coroutines["quota"] = self.quota.run(self.transfer)
         check = self.storage.directory_check()
         if check is not None:

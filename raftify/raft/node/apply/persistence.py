@@ -13,11 +13,11 @@ machine deletes the checkpoint and opens its files, and the node continues with 
 now crashes, the next start finds no checkpoint. It resets the state machine, and `load_state`
 restores the latest snapshot.
 
-While the node runs, each tick asks whether the state machine can lead. It cannot with damaged files
-or a full disk, for example. A leader then tries to transfer its leadership to a voter that is
-ready. The tick also wakes the applier, which rebuilds a damaged state. The wait for disk space is
-in `StateMachineRunner`. After each check of the log directory, the state machine can check that its
-own files are still in place.
+While the node runs, each tick asks whether the state machine can lead. It cannot with damaged
+files, for example. A leader then tries to transfer its leadership to a voter that is ready. The
+tick also wakes the applier, which rebuilds a damaged state. The wait for disk space is in
+`StateMachineRunner`, and `StorageQuota` decides about the transfer in that case. After each check
+of the log directory, the state machine can check that its own files are still in place.
 
 Invariants:
 
@@ -159,7 +159,8 @@ class PersistentState:
             return
         if not machine.is_usable:
             self._applier.wake()
-        must_leave = self._state.is_leader and not machine.can_lead
+        # The disks of the others can be full, too, although their last probes do not show it yet.
+        must_leave = self._state.is_leader and not machine.can_lead and not machine.lack_of_space
         if must_leave and (self._transferring is None or self._transferring.done()):
             transfer = self._transfer
             # If all members have the same problem, a transfer would only fail more calls.

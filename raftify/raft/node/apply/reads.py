@@ -25,6 +25,9 @@ If this node does not lead, `NodeService` calls `fail_waiting` of the batcher fo
 leader. If the state is wrong, it calls `fail_waiting` of its other two batchers. The clients can
 then ask another member.
 
+A state machine that waits for disk space cannot apply a read index. If that lasts for 5 s, another
+leader has not taken over the reads, and those that wait for `apply` fail with QuotaExceeded.
+
 Invariants:
 
 - A batch accepts no further reads when it requests its read index. So the index includes all writes
@@ -48,7 +51,7 @@ from functools import partial
 from itertools import filterfalse
 from typing import Any, Final
 
-from raftify.errors import Overloaded, RaftifyError
+from raftify.errors import Overloaded, QuotaExceeded, RaftifyError
 from raftify.errors.timeouts import naming_timeout, timed_out
 from raftify.raft.latency import Calls
 from raftify.raft.node.apply.queries import AnswerQueries, Query
@@ -60,6 +63,9 @@ _TIMEOUT_STEP: Final = 0.01
 #: Maximum seconds for which a batch collects reads while the previous batch waits for its read
 #: index. Larger batches save rounds, and a round costs each member as much as dozens of reads.
 _COLLECT_SECONDS: Final = 0.01
+#: Seconds for which reads wait for a state machine that lacks disk space. A leader transfers its
+#: leadership in less time if another voter has space, and the reads then succeed there.
+_SPACE_SECONDS: Final = 5.0
 
 
 @dataclass(slots=True, eq=False)
@@ -72,6 +78,8 @@ class _Batch:
     timeout: float
     #: Runs `ReadBatcher._process`.
     task: asyncio.Task[None] = field(init=False)
+    #: The read index, when it is known.
+    index: int = 0
     #: The futures of the reads that are not released yet. This is an ordered set: the values are
     #: True, so that `pop` shows whether a future was present.
     futures: dict[asyncio.Future[Any], bool] = field(default_factory=dict)
@@ -114,6 +122,8 @@ class ReadBatcher:
         self._round: asyncio.Future[None] | None = None
         #: The number of reads that are not released, in all batches.
         self._waiting = 0
+        #: The last tick at which the state machine did not wait for disk space.
+        self._had_space_at = 0.0
 
     async def read_index(self, timeout: float) -> int:
         """See `Raft.read_index`. It also waits for the repair of a wrong or damaged state."""
@@ -152,6 +162,23 @@ class ReadBatcher:
         for batch in list(self._batches):
             batch.queries[:] = [(f, b"" if f.done() else query) for f, query in batch.queries]
             self._release_ended(batch)
+        self.refuse_without_space()
+
+    def refuse_without_space(self) -> None:
+        """Fail the reads that wait for `apply` if it has long lacked space. Call it each tick."""
+        now = asyncio.get_running_loop().time()
+        if not self._runner.condition.lack_of_space:
+            self._had_space_at = now
+        if now - self._had_space_at < _SPACE_SECONDS:
+            return
+        text = (
+            f"{self._state.label} has no space to apply a committed entry, so it can answer only "
+            "stale reads: free disk space"
+        )
+        for batch in self._batches:
+            if batch.index > self._state.applied:
+                for future in filterfalse(asyncio.Future.done, batch.futures):
+                    future.set_exception(QuotaExceeded(text))
 
     def start(self, query: bytes, timeout: float) -> asyncio.Future[bytes]:
         """Like `read`, but without a task. The read is released with its batch, or at a tick."""
@@ -242,7 +269,6 @@ class ReadBatcher:
     async def _process(self, batch: _Batch, timeout: float) -> None:
         """Close `batch`, wait until its read index is applied, and answer its reads."""
         loop = asyncio.get_running_loop()
-        index = 0
         if not batch.futures:
             # `asyncio.eager_task_factory` starts this task before the first read is in the batch.
             await asyncio.sleep(0)
@@ -253,14 +279,14 @@ class ReadBatcher:
             self._round = own_round = loop.create_future()
             with naming_timeout(timeout):
                 try:
-                    index = await self._read_index(max(batch.deadline - loop.time(), 0))
+                    batch.index = await self._read_index(max(batch.deadline - loop.time(), 0))
                 finally:
                     own_round.set_result(None)
                 remaining = max(batch.deadline - loop.time(), 0)
-                await self._state.wait_for_applied(index, timeout=remaining)
+                await self._state.wait_for_applied(batch.index, timeout=remaining)
         for future in batch.index_reads:
             if not future.done():
-                future.set_result(index)
+                future.set_result(batch.index)
         if batch.queries:
             async with asyncio.timeout_at(batch.deadline):
                 await self._answer_queries(batch)

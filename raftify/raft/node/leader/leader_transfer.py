@@ -124,6 +124,15 @@ class LeaderTransfer:
             if not self._activity.is_inactive(i)
         }  # fmt: skip
 
+    def able_voters(self) -> set[int]:
+        """Return the other active voters whose last health probe says that they can lead.
+
+        A leader that leaves because of its own fault uses only these. Otherwise a fault of all
+        members, such as full disks, would move the leadership in a circle.
+        """
+        members = self._health.members
+        return {i for i in self.active_voters() if i in members and members[i].can_lead}
+
     def healthy_voters(self) -> set[int]:
         """Return the other active voters that are not much slower than other members."""
         return {i for i in self.active_voters() if not self._health.is_suspect(i)}

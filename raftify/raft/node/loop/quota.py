@@ -13,7 +13,9 @@ node subtracts each entry that it accepts (`admit`).
   entry that no quorum can store would block all later entries. If no quorum is active at all, only
   the leader's space counts.
 - A node whose log has used half of its space asks for a compaction (`needs_compaction`).
-- A leader that lacks space for 2 s transfers its leadership, if the others with space are a quorum.
+- A node has no space at all, also no reserve, while its persistent state machine waits for space.
+- A leader transfers its leadership if it has lacked space for 3 s, and the others with space have
+  been a quorum for all that time. So it stays while another program fills or frees all disks.
 - The write of a snapshot file fails with StorageFull before it fills the disk.
 
 Example: leader 1 has 50 MB of space, node 2 reports 10 MB, and node 3 reports 0. Node 2 has not
@@ -56,8 +58,9 @@ _MEASURE_INTERVAL: Final = 1.0
 _PAUSE_SECONDS: Final = 1.0
 #: Seconds for which the node tries to get space for an entry that did not fit (`_wanted`).
 _WANTED_SECONDS: Final = 10.0
-#: Seconds without space after which a leader transfers leadership. A short snapshot takes less.
-_TRANSFER_SECONDS: Final = 2.0
+#: Seconds for which another voter must have been better before a leader transfers leadership. A
+#: short snapshot takes less, and so do the measurement and the health probe of another member.
+_TRANSFER_SECONDS: Final = 3.0
 #: Bytes of a snapshot that are written between two measurements.
 _SNAPSHOT_STEP: Final = 1 << 20
 #: The messages in which a node with a quota sets `available_bytes`.
@@ -165,6 +168,11 @@ class StorageQuota:
         return self._is_full or self._measured < self._wanted
 
     @property
+    def _is_apply_waiting(self) -> bool:
+        """True while the state machine has no space to apply an entry."""
+        return self._persistent is not None and bool(self._persistent.lack_of_space)
+
+    @property
     def _remedy(self) -> str:
         return "increase Config.lmdb_map_size" if self._is_limited_by_map else "free disk space"
 
@@ -191,19 +199,27 @@ class StorageQuota:
     async def run(self, transfer: LeaderTransfer) -> None:
         """Measure until cancelled. A leader that lacks space tries to transfer its leadership."""
         loop = asyncio.get_running_loop()
-        had_space_at = loop.time()
+        was_best_at = loop.time()
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_MEASURE_INTERVAL):
                     await self._wake.wait()
             self._wake.clear()
             await self.measure()
-            if not self._is_short:
-                had_space_at = loop.time()
-            elif loop.time() - had_space_at >= _TRANSFER_SECONDS:
-                others = self._peers_with(max(self._wanted, 1))
-                if self._raw.has_quorum(others):
-                    await transfer.transfer_unless_recent(among=others)
+            if not (better := self._better_leaders(transfer)):
+                was_best_at = loop.time()
+            elif loop.time() - was_best_at >= _TRANSFER_SECONDS:
+                await transfer.transfer_unless_recent(among=better)
+
+    def _better_leaders(self, transfer: LeaderTransfer) -> set[int]:
+        """Return the voters that could serve the calls that this leader refuses for space."""
+        if not self._context.state.is_leader or not (self._is_short or self._is_apply_waiting):
+            return set()
+        others = self._peers_with(max(self._wanted, 1))
+        # Writes need a quorum with space. Reads only need a leader that can apply the entries.
+        if self._is_apply_waiting or self._raw.has_quorum(others):
+            return others & transfer.able_voters()
+        return set()
 
     async def measure(self) -> None:
         """Measure the space on the storage thread. Raises StorageError."""
@@ -249,12 +265,13 @@ class StorageQuota:
 
     def on_ready(self, number: int, messages: Sequence[Message]) -> None:
         """Record that Ready `number` has all admitted entries. Add reports to its `messages`."""
-        if self._check is None:
+        if self._check is not None:
+            self._in_flight.append((number, self._admitted))
+        elif not self._is_apply_waiting:
             return
-        self._in_flight.append((number, self._admitted))
         for message in messages:
             if message.msg_type in REPORTS:
-                is_behind = self._is_behind and self._is_short
+                is_behind = (self._is_behind and self._is_short) or self._is_apply_waiting
                 space = 0 if self._is_full or is_behind else max(self._available, 0)
                 message.available_bytes = space
                 if not is_behind:
@@ -320,7 +337,7 @@ class StorageQuota:
     def available_for_entries(self) -> int:
         """Return the size of the largest entry that `check` accepts without the reserve."""
         own_id, others = self._context.state.node_id, self._peer_spaces().values()
-        space = 0 if self._is_full else self._available
+        space = 0 if self._is_full or self._is_apply_waiting else self._available
         if space > min(others, default=UNLIMITED):
             for size in sorted({space, *others}, reverse=True):
                 if self._raw.has_quorum({own_id, *self._peers_with(size)}):
@@ -331,6 +348,8 @@ class StorageQuota:
     def check(self, size: int, count: int, *, use_reserve: bool = False) -> None:
         """Raise QuotaExceeded unless this leader and a quorum have space for `count` entries."""
         raw, own_id = self._raw, self._context.state.node_id
+        if self._is_apply_waiting:
+            raise self._exceeded({own_id}, "free disk space")
         size += count * _ENTRY_OVERHEAD
         space = 0 if self._is_full else self._available
         if size > (self._available_with_reserve if use_reserve else space):

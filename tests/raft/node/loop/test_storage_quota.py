@@ -17,7 +17,7 @@ from raftify.raft.sessions import RESERVE_HEADER
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
-from tests.support.simulation import simulated, tally
+from tests.support.simulation import FEW_HEARTBEATS, simulated, tally
 from tests.support.small_disk import small_disk
 
 SMALL, LARGE = 1 << 20, 1 << 30
@@ -97,6 +97,30 @@ async def test_a_full_cluster_rejects_only_proposals(
     one.storage.size_bytes = two.storage.size_bytes = LARGE
     await cluster.until(lambda: not is_reported(one) and not is_reported(two))
     await write(cluster, [ENTRY])
+
+
+@simulated(0, raft_config=FEW_HEARTBEATS)
+async def test_the_leader_stays_while_another_program_fills_all_disks(
+    cluster: SimulatedCluster,
+) -> None:
+    """The followers get their space back a moment before the leader."""
+    leader, *followers = nodes = await start(cluster, LARGE, LARGE, LARGE)
+    term = leader.raft.metrics().term
+    for node in nodes:
+        node.storage.size_bytes = 1
+    await asyncio.sleep(5)
+    start_time = cluster.now
+    with pytest.raises(QuotaExceeded):
+        await followers[0].raft.propose(b"a")
+    await followers[0].raft.read_index()
+    assert cluster.now - start_time < 0.1
+    for node in followers:
+        node.storage.size_bytes = LARGE
+    await asyncio.sleep(2.2)
+    leader.storage.size_bytes = LARGE
+    await asyncio.sleep(2)
+    assert await followers[0].raft.propose(b"a") == b"a:1"
+    assert leader.raft.metrics().term == term
 
 
 @simulated(0, snapshot_entries=0, snapshot_bytes=0)

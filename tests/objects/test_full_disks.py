@@ -1,0 +1,103 @@
+"""A cluster of a `State` class while another program fills the disks of its members."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterable
+from typing import Any
+
+import pytest
+
+from raftify.errors import QuotaExceeded
+from raftify.testing.simulation import SimulatedNode
+from tests.support.simulation import FEW_HEARTBEATS
+from tests.support.states import Bank, Members, replicated
+
+
+def fill(nodes: Iterable[SimulatedNode[Any]]) -> None:
+    """Let `apply` wait for space from the next entry on. The log still has space in its files.
+
+    A simulated thread cannot wait, so a stall replaces the repetitions after StorageFull.
+    """
+    for node in nodes:
+        node.stall(disk=False)
+        node.cluster.loop.call_later(
+            0.2, setattr, node.machine, "lack_of_space", "the disk is full"
+        )
+
+
+def free(nodes: Iterable[SimulatedNode[Any]]) -> None:
+    for node in nodes:
+        node.unstall()
+
+
+async def assert_refused_at_once(call: Awaitable[object]) -> None:
+    with pytest.raises(QuotaExceeded):
+        async with asyncio.timeout(0.3):
+            await call
+
+
+@replicated(Bank, raft_config=FEW_HEARTBEATS)
+async def test_with_all_disks_full_the_leader_stays_and_refuses_calls_at_once(
+    members: Members,
+) -> None:
+    leader, follower, _ = nodes = await members.roles()
+    await members.call(follower, Bank.deposit, "ann")
+    await members.cluster.wait_applied()
+    term = leader.raft.metrics().term
+    fill(nodes)
+    committed = asyncio.create_task(members.call(follower, Bank.deposit, "ann"))
+    await asyncio.sleep(0.5)
+    await assert_refused_at_once(members.call(follower, Bank.deposit, "ann"))
+    await asyncio.sleep(5)
+    for node in leader, follower:
+        await assert_refused_at_once(members.call(node, Bank.deposit, "ann"))
+        # A linearizable read must wait for the committed entry. A stale one need not.
+        await assert_refused_at_once(members.read(node, Bank.balance, "ann"))
+        member = members.callers[node]
+        assert await member.run(lambda m: m.with_options(stale=True).read(Bank.balance, "ann")) == 1
+    free(nodes)
+    assert await committed == 2
+    await asyncio.sleep(1)  # the followers report their space
+    assert await members.call(follower, Bank.deposit, "ann") == 3
+    await asyncio.sleep(3)
+    assert leader.raft.metrics().term == term
+
+
+@replicated(Bank, raft_config=FEW_HEARTBEATS)
+async def test_a_leader_with_a_full_disk_transfers_to_the_voter_with_space(
+    members: Members,
+) -> None:
+    leader, full, healthy = await members.roles()
+    await members.call(healthy, Bank.deposit, "ann")
+    await members.cluster.wait_applied()
+    fill([leader, full])
+    committed = asyncio.create_task(members.call(healthy, Bank.deposit, "ann"))
+    await asyncio.sleep(0.5)
+    assert await members.read(healthy, Bank.balance, "ann") == 2
+    await members.cluster.until(lambda: healthy.leads, 5)
+    free([leader, full])
+    assert await committed == 2
+
+
+@replicated(Bank, raft_config=FEW_HEARTBEATS)
+async def test_calls_do_not_wait_behind_an_entry_that_no_follower_can_store(
+    members: Members,
+) -> None:
+    for node in await members.roles():
+        node.storage.size_bytes = 1 << 30
+        await members.restart(node)
+        await members.cluster.wait_applied()
+    leader, *followers = await members.roles()
+    await members.call(leader, Bank.deposit, "ann")
+    for node in followers:
+        node.storage.size_bytes = 1
+        await node.call(lambda _, quota=node.runtime.quota: quota.measure())  # type: ignore[misc]
+    blocked = asyncio.create_task(members.call(leader, Bank.deposit, "ann"))
+    await asyncio.sleep(1)
+    for _ in range(2):
+        await assert_refused_at_once(members.call(leader, Bank.deposit, "ann"))
+    assert await members.read(leader, Bank.balance, "ann") == 1
+    for node in followers:
+        node.storage.size_bytes = 1 << 30
+    assert await blocked == 2
