@@ -57,7 +57,7 @@ def encode_probe(probe: Probe, from_id: int, to: int) -> Message:
     health = probe.health
     disk = _UNKNOWN if health.disk_seconds is None else health.disk_seconds
     own = disk, health.loop_seconds, health.is_busy, health.blocked_seconds
-    flags = health.can_lead, health.is_single_flush
+    flags = health.can_lead, health.is_disk_idle
     data = _HEADER.pack(*probe[:5], *own, *flags, health.priority, len(health.links))
     for node_id, link in health.links.items():
         times = link.round_trip_seconds, link.slow_round_trip_seconds, link.clock_seconds
@@ -76,7 +76,7 @@ def decode_probe(message: Message) -> Probe:
     """
     data = message.context
     try:
-        number, *numbers, can_lead, is_single_flush, priority, count = _HEADER.unpack_from(data)
+        number, *numbers, can_lead, is_disk_idle, priority, count = _HEADER.unpack_from(data)
         links = [_LINK.unpack_from(data, _HEADER.size + i * _LINK.size) for i in range(count)]
     except StructError:
         raise MalformedMessage(f"the probe of node {message.from_} is incomplete") from None
@@ -96,6 +96,6 @@ def decode_probe(message: Message) -> Probe:
         can_lead,
         priority,
         {link[0]: LinkHealth(*link[1:]) for link in links},
-        is_single_flush,
+        is_disk_idle,
     )
     return Probe(number, sent, wall_clock, echo, held, health)

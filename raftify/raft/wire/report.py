@@ -222,7 +222,7 @@ class MemberHealth:
             snapshot.
         priority: its `RaftConfig.priority`.
         links: its links by the id of the other member, for the members that answer its probes.
-        is_single_flush: `disk_seconds` is the only sample since its start, and no write runs.
+        is_disk_idle: no flush of the last round has confirmed `disk_seconds`, and none runs.
     """
 
     disk_seconds: float | None = None
@@ -232,7 +232,7 @@ class MemberHealth:
     can_lead: bool = True
     priority: _Signed = 0
     links: Mapping[int, LinkHealth] = field(default_factory=dict)
-    is_single_flush: bool = False
+    is_disk_idle: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -25,10 +25,16 @@ suspect as the leader for 5 s, the next leader after 15 s, and so on up to 405 s
 the replacements of suspect leaders that it has seen in the last 1,800 election timeouts, so the
 next leader knows its hold-down.
 
+These replacements can have had unrelated causes, and must not keep a leader whose flush takes 3 s
+instead of 3 ms. So a leader that is *far slower* than a healthy voter waits only 5 s, if it has led
+for 10 s before it became suspect. If it became suspect sooner, the load can be the cause. Its
+hold-down then counts only the earlier leaders that also became far slower so soon.
+
 Invariants:
 
 - A failed transfer stops writes for about an election timeout. So the time between repeated
   attempts doubles, from 2 up to 32 election timeouts.
+- A leader transfers only to a voter whose probe says that it can lead, unless its disk hangs.
 - No attempt starts while another transfer runs or the node is quitting.
 - A leader that is not degraded and has a priority of 0 or more stays, also if another voter has a
   higher priority, because each transfer fails the pending writes.
@@ -55,6 +61,9 @@ _MEMORY: Final = 1800
 #: A leader with a negative priority waits for this time before it chooses a target. It then has
 #: health probes that the others have sent during its leadership.
 _FRESH_PROBES: Final = 2.5
+#: A leader transfers because of its network only after it has sent probes for this time. Before
+#: that, its links have so few round trips that one short delay makes them look slow.
+_MEASURED_LINKS: Final = 6
 #: The longest time between two attempts. A failed one stops writes for an election timeout.
 _MAX_RETRY: Final = 32
 #: The value of `_retry` after the third attempt in a row. A leader whose disk hangs then steps down
@@ -63,6 +72,12 @@ _LAST_RETRY: Final = 8
 #: After the hold-down, a leader with a slow disk or state machine also counts a suspect voter as
 #: healthy if that voter is this many times faster. A leader that hangs uses the factor 2 instead.
 _MUCH_FASTER: Final = 5
+#: A leader is far slower than a voter if its delay is this many times as long, and at least these
+#: seconds.
+_FAR_FACTOR: Final = 50
+_FAR_SECONDS: Final = 0.2
+#: A leader that has been healthy for this time has shown that the load does not make it slow.
+_PROVEN: Final = 10
 
 
 class AutomaticTransfer:
@@ -78,6 +93,11 @@ class AutomaticTransfer:
         self._last_leader = 0
         #: The times at which a suspect leader was replaced, for any reason.
         self._moves: deque[float] = deque(maxlen=len(_HOLD_DOWNS) - 1)
+        #: The same for the leaders that became far slower than the next one within `_PROVEN`.
+        self._futile_moves: deque[float] = deque(maxlen=len(_HOLD_DOWNS) - 1)
+        #: When `_last_leader` became leader, and the last tick at which it was not suspect.
+        self._led_since = 0.0
+        self._was_healthy_at = 0.0
         #: The earliest time of the next attempt.
         self._next_attempt = -math.inf
         #: The election timeouts between the last attempt and `_next_attempt`.
@@ -87,23 +107,65 @@ class AutomaticTransfer:
 
     def on_tick(self) -> None:
         state, now = self._state, asyncio.get_running_loop().time()
-        if state.leader_id and state.leader_id != self._last_leader:
-            if self._health.is_suspect(self._last_leader):
-                self._moves.append(now)
-            self._last_leader = state.leader_id
+        self._observe_leader(now)
         is_leaving = state.is_quitting or self._context.raw.lead_transferee
         if not state.is_leader or is_leaving or now < self._next_attempt:
             return
         for found, since in self._health.degraded.items():
+            if found.kind is ProblemKind.NETWORK and not self._has_measured_links(now):
+                continue
             if found.node_id == state.node_id and found.kind in SLOW_LEADER:
                 self._leave_degraded(found, since, now)
                 return
         if self._priority < 0:
             self._leave_to_preferred(now)
 
-    def _hold_down(self, now: float) -> float:
+    def _observe_leader(self, now: float) -> None:
+        """Record the health of the leader, and the replacement of a suspect one."""
+        old, new = self._last_leader, self._state.leader_id
+        if not self._health.is_suspect(old):
+            self._was_healthy_at = now
+        if not new or new == old:
+            return
+        if self._health.is_suspect(old):
+            self._moves.append(now)
+            if not self._was_leader_proven() and self._is_far_slower(old, new):
+                self._futile_moves.append(now)
+        self._last_leader = new
+        self._led_since = now
+        self._was_healthy_at = now
+
+    def _has_measured_links(self, now: float) -> bool:
+        since = self._context.activity.probing_since
+        return since is not None and now - since >= _MEASURED_LINKS * self._unit
+
+    def _was_leader_proven(self) -> bool:
+        return self._was_healthy_at - self._led_since >= _PROVEN * self._unit
+
+    def _is_far_slower(self, slow: int, fast: int) -> bool:
+        members = self._health.members
+        if slow not in members or fast not in members:
+            return False
+        limit = max(_FAR_FACTOR * _own_delay(members[fast]), _FAR_SECONDS)
+        return _own_delay(members[slow]) > limit
+
+    def _hold_down(self, now: float, *, is_far_slower: bool = False) -> float:
         """Return the seconds of the hold-down, which grows with the recent replacements."""
-        return self._unit * _HOLD_DOWNS[sum(now - at < _MEMORY * self._unit for at in self._moves)]
+        oldest = now - _MEMORY * self._unit
+        count = sum(at > oldest for at in self._moves)
+        if is_far_slower:
+            futile = (
+                0 if self._was_leader_proven() else sum(at > oldest for at in self._futile_moves)
+            )
+            count = min(count, max(futile, 1))
+        return self._unit * _HOLD_DOWNS[count]
+
+    def _has_waited(self, since: float, now: float) -> bool:
+        """Return True if the hold-down of this leader has passed. It is suspect since `since`."""
+        own_id, healthy = self._state.node_id, self._transfer.healthy_voters()
+        is_far_slower = any(self._is_far_slower(own_id, i) for i in healthy)
+        waited = now - max(since, self._context.activity.leader_since)
+        return waited >= self._hold_down(now, is_far_slower=is_far_slower)
 
     def _leave_degraded(self, found: Problem, since: float, now: float) -> None:
         """Transfer or step down if that helps. This node has been suspect since `since`.
@@ -120,7 +182,7 @@ class AutomaticTransfer:
             # get the votes of members that it reaches and this leader does not.
             among = {i for i in active if 2 * _stall(members[i]) < _stall(own)}
             quorum = active.union(*(members[i].links for i in among)) - {self._state.node_id}
-        elif now - max(since, context.activity.leader_since) >= self._hold_down(now):
+        elif self._has_waited(since, now):
             among = self._transfer.healthy_voters() & members.keys()
             if found.kind in (ProblemKind.DISK, ProblemKind.STATE_MACHINE):
                 # A distant voter is always suspect because of its round trips, but it can still be
@@ -129,6 +191,8 @@ class AutomaticTransfer:
             quorum = among
         else:
             return
+        if not is_hanging:
+            among = among & self._transfer.able_voters()
         to = self._transfer.choose(among) if context.raw.has_quorum(quorum) else 0
         if is_hanging and among and self._needs_election(to, now):
             context.logger.warning("stepping down, because no transfer is possible: %s", found.text)
@@ -186,6 +250,12 @@ class AutomaticTransfer:
 def _stall(health: MemberHealth) -> float:
     """Return the seconds for which the disk or the state machine of a member delays a write."""
     return max(health.disk_seconds or 0, health.blocked_seconds)
+
+
+def _own_delay(health: MemberHealth) -> float:
+    """Like `_delay`, but with only the best link: the other end can be the cause of a slow one."""
+    round_trips = (link.slow_round_trip_seconds for link in health.links.values())
+    return max(_stall(health), health.loop_seconds, min(round_trips, default=0))
 
 
 def _delay(health: MemberHealth) -> float:

@@ -32,6 +32,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from statistics import median_low
@@ -83,6 +84,8 @@ class LogWriter:
         self._is_synced = False
         #: The start and the duration of the last sampled flushes.
         self._flushes: deque[tuple[float, float]] = deque(maxlen=3)
+        #: The start of the last flush that took at least half of the typical time.
+        self._typical_flush_start = -math.inf
         self._failure: BaseException | None = None
         self._finished: asyncio.Future[None] | None = None
 
@@ -111,12 +114,12 @@ class LogWriter:
         typical = median_low(seconds for _, seconds in self._flushes) if is_recent else None
         return typical if self._write is None else max(typical or 0, self.stalled_for(now))
 
-    def is_single_flush(self) -> bool:
-        """Return True if only one flush was sampled since the start, and no write is running.
+    def is_idle_since(self, time: float) -> bool:
+        """Return True if no flush since `time` has confirmed `flush_seconds`, and none is running.
 
-        `flush_seconds` is then the time of that flush, which can have been a short stall.
+        That value can then be the result of a short stall that has ended.
         """
-        return len(self._flushes) == 1 and self._write is None
+        return self._write is None and self._typical_flush_start < time
 
     async def run(self) -> None:
         """Wait until `finish` was called and all batches are durable.
@@ -173,9 +176,7 @@ class LogWriter:
             return
         self._write = None
         if self._is_synced:
-            start, seconds = self._write_start, done.get_loop().time() - self._write_start
-            if not self._flushes or max(start - self._flushes[-1][0], seconds) >= _SAMPLE_INTERVAL:
-                self._flushes.append((start, seconds))
+            self._record_flush(self._write_start, done.get_loop().time())
             if self._latencies.is_on:
                 self._latencies.disk_sync.observe_since(self._write_start)
         while self._jobs and _can_defer(self._jobs[0].batch):
@@ -185,6 +186,15 @@ class LogWriter:
             self._start_write()
         self._on_persisted(number)
         self._maybe_finish()
+
+    def _record_flush(self, start: float, end: float) -> None:
+        seconds = end - start
+        if self._flushes and start - sum(self._flushes[-1]) >= _FLUSH_MEMORY:
+            self._flushes.clear()
+        if not self._flushes or max(start - self._flushes[-1][0], seconds) >= _SAMPLE_INTERVAL:
+            self._flushes.append((start, seconds))
+        if 2 * seconds >= median_low(each for _, each in self._flushes):
+            self._typical_flush_start = start
 
     def _fail(self, error: BaseException) -> None:
         self._failure = error

@@ -11,8 +11,7 @@ Example: a flush takes 2 ms on node 1, 3 ms on node 2, and 400 ms on node 3. The
 about 50 ms + 5 * 2 ms, so its disk is bad. Node 3 is *suspect* at once, and is avoided as the next
 leader. After three such rounds in a row it is *degraded*: the status shows a `Problem`, and if node
 3 leads, `AutomaticTransfer` can move the leadership. One round without a bad value ends both
-states. If a member has finished only one flush since its start, and that flush was slow, the member
-is only suspect.
+states. A round in which the disk was idle does not count for the three, because its value is old.
 
 The delay of the event loop and blocking calls of the state machine are compared in the same way,
 with other floors. The round trip of a *link* between two members is compared with the time in which
@@ -96,18 +95,18 @@ class ClusterHealth:
             assert found.node_id is not None
             if found.kind in SLOW_LEADER:
                 self._suspects.add(found.node_id)
-            if found.kind is ProblemKind.DISK and members[found.node_id].is_single_flush:
-                # One slow flush can be a short stall. Without writes, no second sample would
-                # correct it, and the member would remain degraded.
-                continue
             keys: list[tuple[int | None, ProblemKind]] = [(found.node_id, found.kind)]
             if found.kind is ProblemKind.LINK:
                 # With random loss, a member has one bad link in this round and two in the next.
                 # Both findings share a counter, so that the change does not restart the count.
                 keys = [(end, ProblemKind.NETWORK) for end in (found.node_id, found.other_id)]
             rounds, since = max(before.get(key, (0, now)) for key in keys)
-            self._found |= dict.fromkeys(keys, (rounds + 1, since))
-            if rounds + 1 >= _ROUNDS:
+            # The slow flushes can have been a short stall. Without writes, no later sample corrects
+            # them, so an idle round only keeps the count.
+            if not (found.kind is ProblemKind.DISK and members[found.node_id].is_disk_idle):
+                rounds += 1
+            self._found |= dict.fromkeys(keys, (rounds, since))
+            if rounds >= _ROUNDS:
                 self.degraded[found] = since
 
     def is_degraded(self, node_id: int, kind: ProblemKind) -> bool:

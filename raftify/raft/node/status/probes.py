@@ -244,7 +244,7 @@ class HealthProbes:
         oldest = now - _LINK_ROUNDS * self._interval
         return MemberHealth(
             disk_seconds=self._writer.flush_seconds(now),
-            is_single_flush=self._writer.is_single_flush(),
+            is_disk_idle=self._writer.is_idle_since(now - self._interval),
             loop_seconds=delay,
             is_busy=is_busy,
             blocked_seconds=seconds if is_blocking else 0.0,

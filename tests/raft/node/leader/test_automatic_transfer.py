@@ -260,6 +260,80 @@ async def test_a_fault_that_follows_the_leader_moves_it_ever_more_rarely(
     assert elections(cluster) == 3
 
 
+@pytest.mark.parametrize("earlier", ["small gains", "large gains"])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_the_hold_down_does_not_keep_a_leader_that_is_far_slower(
+    cluster: SimulatedCluster, earlier: str
+) -> None:
+    """Three earlier faults have raised the hold-down to 45 s."""
+    async with writing(cluster, 0.5):
+        for _ in range(3):
+            node = await cluster.leader()
+            node.disk_latency = 0.1 if earlier == "small gains" else 3.0
+            await cluster.until(lambda: leader_id(cluster) not in (0, node.id), 20)  # noqa: B023 - called at once
+            node.disk_latency = 0.001
+            await asyncio.sleep(4)
+        if earlier == "large gains":
+            await asyncio.sleep(8)  # this leader shows that the load does not make it slow
+        node = await cluster.leader()
+        node.disk_latency = 3.0
+        # Two flushes make it suspect without a gap, and it then waits for 5 s.
+        await cluster.until(lambda: leader_id(cluster) not in (0, node.id), 13)
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_the_hold_down_keeps_a_leader_that_is_a_little_slower(
+    cluster: SimulatedCluster,
+) -> None:
+    async with writing(cluster, 0.5):
+        for _ in range(2):
+            node = await cluster.leader()
+            node.disk_latency = 0.1
+            await cluster.until(lambda: leader_id(cluster) not in (0, node.id), 20)  # noqa: B023 - called at once
+            node.disk_latency = 0.001
+        await asyncio.sleep(12)
+        (await cluster.leader()).disk_latency = 0.1
+        await asyncio.sleep(12)
+    assert elections(cluster) == 2
+
+
+@pytest.mark.parametrize(
+    ("flushes", "seconds", "pause"),
+    [(2, 0.6, 65), (4, 0.2, 0), (12, 0.3, 2)],
+    ids=["a minute apart", "before an idle time", "rare but always slow"],
+)
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_only_repeated_slow_flushes_move_the_leader(
+    cluster: SimulatedCluster, flushes: int, seconds: float, pause: float
+) -> None:
+    node = cluster.nodes[1]
+    await asyncio.sleep(3)
+    node.disk_latency = seconds
+    for number in range(flushes):
+        await asyncio.sleep(pause if number else 0)
+        if not node.leads:
+            break
+        with suppress(RaftifyError):
+            await node.raft.propose(b"%d" % number)
+    await asyncio.sleep(6)
+    assert elections(cluster) == (flushes == 12)
+
+
+@pytest.mark.parametrize(("start", "delay"), [(1.2, 0.15), (0.9, 0.9)])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_short_network_delay_after_the_start_does_not_move_the_leader(
+    cluster: SimulatedCluster, start: float, delay: float
+) -> None:
+    await asyncio.sleep(start)
+    for seconds in delay, 0.001:
+        for other in ("n2", "n3"):
+            cluster.network.set_link("n1", other, LinkConditions(delay=seconds))
+            cluster.network.set_link(other, "n1", LinkConditions(delay=seconds))
+        await asyncio.sleep(1.8)
+    await asyncio.sleep(6)
+    assert not cluster.nodes[1].runtime.automatic_transfer.attempts
+
+
 class Searching(PlainTally):
     """A query is the seconds that it takes."""
 
