@@ -224,6 +224,11 @@ class FormBuilder:
         form: FieldsForm
         if hasattr(kind, "__pydantic_root_model__"):
             form = classes.ModelForm(kind, self.purpose, partial(_private_defaults, kind))
+        elif getattr(kind, "__pydantic_run_validation__", False):
+            raise ConfigError(
+                f"{place} has {kind.__name__}, a dataclass of pydantic 1 or of `pydantic.v1`, and "
+                f"{_PYDANTIC_VERSIONS}, and use `pydantic.dataclasses.dataclass`"
+            )
         elif dataclasses.is_dataclass(kind):
             if base := next((b for b in kind.__mro__[:-1] if _is_from(b, "builtins")), None):  # type: ignore[union-attr] # it is a class
                 raise ConfigError(

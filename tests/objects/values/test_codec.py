@@ -147,6 +147,15 @@ def test_a_model_of_pydantic_1_is_refused_with_the_supported_versions() -> None:
         Codec(model, "S.t")
 
 
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="pydantic 1 does not support this Python")
+def test_a_dataclass_of_pydantic_1_is_refused() -> None:
+    """Its validators would not run for an argument."""
+    plain = type("Old", (), {"__annotations__": {"number": int}})
+    kind = importlib.import_module("pydantic.v1.dataclasses").dataclass(plain)
+    with pytest.raises(ConfigError, match=r"S\.t has Old, a dataclass of pydantic 1"):
+        Codec(kind, "S.t")
+
+
 def test_only_a_different_value_is_a_change() -> None:
     words = [str(number) for number in range(50)]
     sets = Codec(set[str], "S.t")
