@@ -50,7 +50,7 @@ from raftify.errors import CommandFailed, MalformedMessage
 from raftify.objects.jobs.idempotency import run_with_key
 from raftify.objects.jobs.steps import Claim, StepTransaction, decode_step
 from raftify.objects.leader.sessions import MAX_NUMBER, Refusal, Sessions
-from raftify.objects.leader.shapes import shape_changes
+from raftify.objects.leader.shapes import shape_changes, unfinished_tables
 from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
@@ -223,6 +223,8 @@ class Executor:
         #: The entries of this executor that were not applied at the start of the last job, in
         #: order.
         self._pending: list[ChangeEntry] = []
+        #: No requests have had an entry since the last reset. Another release may have led before.
+        self._is_first_entry = True
         #: The index of the running request in its job. Another thread reads it for the time limit.
         self.position = IDLE
         #: The snapshot of the last job. Another thread closes it after the time limit.
@@ -238,6 +240,7 @@ class Executor:
         try:
             if job.is_reset:
                 self._pending = []
+                self._is_first_entry = True
             # Take the applied id from the same snapshot as the records. With a newer id, the
             # overlay would drop changes that this snapshot does not have.
             applied = read_head(reader)
@@ -324,7 +327,11 @@ class Executor:
         new = Head(
             job.id, draft.revision, draft.time, draft.elapsed, job.cluster_uid, head.recoveries
         )
-        return ChangeEntry(head.id, new, draft.transactions, sessions.finish())
+        internal = sessions.finish()
+        if self._is_first_entry:
+            self._is_first_entry = False
+            internal.ranges += unfinished_tables(self._definition, view)
+        return ChangeEntry(head.id, new, draft.transactions, internal)
 
     def _answer(self, draft: _Draft, request: Request) -> bytes | Refusal:
         """Return the result of one request. Run its command unless its session has the answer."""

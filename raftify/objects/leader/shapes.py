@@ -11,8 +11,9 @@ For example, three members have release 1. Node 1 gets release 2 and is elected.
 the stored shape, so node 1 transfers the leadership to it. When no reachable voter has the stored
 shape any more, and a majority has the new one, the leader stores the new shape. That transaction
 adds the defaults of new fields, deletes removed fields, and turns dicts into tables. A large dict
-is copied in several entries before it. If a switch is not allowed, the leader tries another voter,
-or refuses the commands with the reason.
+is copied in several entries before it. If the old release returns meanwhile, its first entry
+deletes the copies. If a switch is not allowed, the leader tries another voter, or refuses the
+commands with the reason.
 
 Reads do not wait for the switch. `ShapeView` shows them the stored dicts as the tables of the new
 class.
@@ -141,6 +142,16 @@ def shape_changes(definition: Definition, view: Reader) -> Changes | None:
         if field.stored_name not in stored.fields and field.default is not None:
             changes.records[field.prefix] = field.default
     return changes
+
+
+def unfinished_tables(definition: Definition, view: Reader) -> list[tuple[bytes, bytes]]:
+    """Return the key ranges that an interrupted change of a dict into a table has left.
+
+    `definition` must have the stored shape. Its release has returned, and never reads them.
+    """
+    fields = (field for field in definition.fields.values() if not field.key)
+    ranges = ((field.prefix + b"\0", after_prefix(field.prefix)) for field in fields)
+    return [(low, high) for low, high in ranges if next(view.scan(low, high), None)]
 
 
 def _former_dicts(definition: Definition, stored: Shape) -> list[Field]:

@@ -10,7 +10,13 @@ from typing import Annotated, Any
 import pytest
 
 from raftify import Leadership, State, StoredAs, Table, command, query
-from raftify.errors import OutcomeUnknown, PermissionDenied, QueryFailed, UnsupportedCommand
+from raftify.errors import (
+    MalformedMessage,
+    OutcomeUnknown,
+    PermissionDenied,
+    QueryFailed,
+    UnsupportedCommand,
+)
 from raftify.objects.leader.shapes import ShapeView, accept_request, shape_changes
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
@@ -433,6 +439,33 @@ async def test_a_large_dict_becomes_a_table_in_several_entries(members: Members)
     assert await deposit(members, node) == 2
     table = await members.read(node, lambda s: (len(t := getattr(s, LONG_NAME)), sum(t.values())))
     assert table == (10_000, 70_000)
+
+
+LARGE_DICT = with_fields(**{LONG_NAME: (dict[int, int], dict.fromkeys(range(3000), 7))})
+
+
+@replicated(LARGE_DICT, size=1)
+async def test_the_old_release_deletes_an_unfinished_table(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def only_first_step(definition: Any, view: Any) -> Changes | None:
+        changes = shape_changes(definition, view)
+        if changes is not None and SHAPE in changes.records:
+            raise MalformedMessage("interrupted")
+        return changes
+
+    (node,) = await members.roles()
+    await deposit(members, node)
+    with monkeypatch.context() as patch:
+        patch.setattr("raftify.objects.leader.executor.shape_changes", only_first_step)
+        await install(members, with_fields(**{LONG_NAME: Table[int, int]}), node)
+        with pytest.raises(UnsupportedCommand, match="interrupted"):
+            await deposit(members, node)
+    assert len(all_records(node.raft.state_machine())) > 1000
+    await install(members, LARGE_DICT, node)
+    assert await deposit(members, node) == 2
+    assert len(all_records(node.raft.state_machine())) < 100
+    assert await members.read(node, lambda s: len(getattr(s, LONG_NAME))) == 3000
 
 
 def test_the_old_release_can_change_a_dict_after_the_first_step() -> None:
