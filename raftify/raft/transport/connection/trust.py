@@ -169,19 +169,12 @@ async def verify_server(address: str, tls: TlsConfig, machine_name: str) -> byte
     try:
         parsed = Address.parse(address)
         host = parsed.host.strip("[]")
-        async with asyncio.timeout(_CONNECT_TIMEOUT):
-            transport, _ = await asyncio.get_running_loop().create_connection(
-                asyncio.Protocol,
-                host,
-                parsed.port,
-                ssl=_client_context(tls, files_of(tls).current().version),
-                server_hostname=tls.dns_name_of(machine_name) or host,
-            )
+        context = _client_context(tls, files_of(tls).current().version)
+        name = tls.dns_name_of(machine_name) or host
+        encoded = await _server_certificate(host, parsed.port, context, name)
     except (OSError, ValueError) as error:
         raise classify_socket_error(error, address, tls, name=machine_name) from None
-    ssl_object = transport.get_extra_info("ssl_object")
-    transport.abort()
-    certificate = ssl.DER_cert_to_PEM_cert(ssl_object.getpeercert(binary_form=True)).encode()
+    certificate = ssl.DER_cert_to_PEM_cert(encoded).encode()
     if revocations.contains(certificate):
         raise CertificateRejected(f"the certificate of {address} is revoked")
     return certificate
@@ -192,15 +185,41 @@ async def uses_tls(address: str) -> bool:
     context, parsed = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), Address(address)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     context.set_alpn_protocols(["h2"])
+    host = parsed.host.strip("[]")
     try:
-        async with asyncio.timeout(_CONNECT_TIMEOUT):
-            transport, _ = await asyncio.get_running_loop().create_connection(
-                asyncio.Protocol, parsed.host.strip("[]"), parsed.port, ssl=context
-            )
+        await _server_certificate(host, parsed.port, context, host)
     except (OSError, ValueError):
         return False
-    transport.abort()
     return True
+
+
+async def _server_certificate(host: str, port: int, context: ssl.SSLContext, name: str) -> bytes:
+    """Make a TLS handshake, close the connection, and return the server's certificate as DER.
+
+    This does not use the TLS of the event loop. If that is cancelled just as the TCP connection
+    completes, uvloop logs "Future exception was never retrieved".
+    """
+    incoming = ssl.MemoryBIO()
+    outgoing = ssl.MemoryBIO()
+    session = context.wrap_bio(incoming, outgoing, server_hostname=name)
+    async with asyncio.timeout(_CONNECT_TIMEOUT):
+        reader, writer = await asyncio.open_connection(host, port)
+        try:
+            while True:
+                try:
+                    session.do_handshake()
+                except ssl.SSLWantReadError:
+                    pass
+                else:
+                    return session.getpeercert(binary_form=True) or b""
+                finally:
+                    if not writer.is_closing():
+                        writer.write(outgoing.read())
+                if not (data := await reader.read(1 << 16)):
+                    raise ConnectionResetError("the server closed the connection")
+                incoming.write(data)
+        finally:
+            writer.transport.abort()
 
 
 @lru_cache(maxsize=128)

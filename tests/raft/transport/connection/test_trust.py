@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
+import gc
 import socket
 import ssl
 from pathlib import Path
@@ -16,7 +18,7 @@ from raftify.raft.transport.connection.rpc_errors import (
     classify_socket_error,
     is_tls_failure,
 )
-from raftify.raft.transport.connection.trust import identify
+from raftify.raft.transport.connection.trust import identify, uses_tls
 from raftify.raft.transport.interface import CallerRole, VerifiedCaller
 from tests.support.certificates import DAY, Authority
 
@@ -222,3 +224,27 @@ def test_roles_of_names(names: list[bytes], caller: VerifiedCaller | None) -> No
     else:
         assert identify(auth, tls) == caller
     assert identify(auth, TlsConfig()) == VerifiedCaller(CallerRole.ADMINISTRATOR)
+
+
+@pytest.mark.real
+def test_a_cancelled_handshake_leaves_no_exception_on_uvloop() -> None:
+    uvloop = pytest.importorskip("uvloop")
+    logged: list[str] = []
+
+    async def cancel_at_each_step() -> None:
+        loop = asyncio.get_running_loop()
+        loop.set_exception_handler(lambda _, context: logged.append(context["message"]))
+        with socket.create_server(("127.0.0.1", 0)) as server:
+            server.settimeout(5)
+            for steps in range(10):
+                task = asyncio.create_task(uses_tls(f"127.0.0.1:{server.getsockname()[1]}"))
+                await asyncio.sleep(0)
+                server.accept()[0].close()
+                for _ in range(steps):
+                    await asyncio.sleep(0)
+                task.cancel()
+                await asyncio.wait([task])
+        gc.collect()
+
+    uvloop.run(cancel_at_each_step())
+    assert logged == []
