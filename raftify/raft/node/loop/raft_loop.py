@@ -176,7 +176,12 @@ class RaftLoop:
                     # A probe does not count as contact: a member whose disk hangs sends them, too.
                     self.on_probe(message)
                     continue
-                self._activity.record_contact(message.from_, now)
+                # A leader counts only responses of its term. A member that receives nothing still
+                # sends requests for votes, or the contact messages of `MembershipMonitor`.
+                if not self._state.is_leader or (
+                    message.msg_type in REPORTS and message.term == self._raw.term
+                ):
+                    self._activity.record_contact(message.from_, now)
                 if message.msg_type in _FORWARDED:
                     self._logger.debug("ignored a forwarded %s", message.msg_type.name)
                     continue

@@ -25,8 +25,8 @@ Invariants:
 
 - This module never stops the node itself.
 - A contact message has no effect on elections or the leader's quorum check: a cluster starts in
-  term 1, so each leader has a higher term, and its core drops the message. But the receiver's
-  `PeerActivity` counts it as a message of this node.
+  term 1, so each leader has a higher term, and its core drops the message. A leader does not count
+  the sender as active either.
 - At most one request to update the `Peer` runs at a time.
 """
 

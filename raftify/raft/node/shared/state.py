@@ -360,7 +360,10 @@ class NodeState:
 
 
 class PeerActivity:
-    """Records when each peer last sent a message. Times are those of the event loop, in seconds."""
+    """Records when each peer last sent a message. Times are those of the event loop, in seconds.
+
+    On a leader, only the responses to its own messages count.
+    """
 
     def __init__(self, state: NodeState, election_timeout: float) -> None:
         self._state = state

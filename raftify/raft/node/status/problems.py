@@ -7,7 +7,7 @@ Once a second, the monitor replaces `NodeState.problems`, which the metrics and 
 looks for a blocked event loop, a state machine that is unusable or *stuck* (a call runs for over
 10 s), a hanging disk, an exceeded quota, a missing leader and, on the leader, silent members. The
 last two count after five election timeouts, and only on a member. The leader is missing while this
-node knows no leader's id, whatever the other members know. The monitor adds the problems that the
+node hears no leader, whatever the other members know. The monitor adds the problems that the
 state machine reports, and the *degradations* of this node: `ClusterHealth` has found it much slower
 than other members, or its clock wrong. For a stuck call of the state machine, it also logs the
 stack once.
@@ -123,6 +123,7 @@ class HealthMonitor:
     ) -> None:
         config = context.config
         self._state = context.state
+        self._raw = context.raw
         self._activity = context.activity
         self._health = context.health
         self._logger = context.logger
@@ -167,7 +168,9 @@ class HealthMonitor:
                 self._reports.pop(_BLOCKED_LOOP, None)
             self._delay, self._delay_end = delay, now
         is_running = state.running is RunningState.RUNNING
-        if state.leader_id or not is_running:
+        # A learner never campaigns, so it keeps the id of a leader that it no longer hears.
+        has_leader = state.is_leader or (state.leader_id and not self._raw.is_leader_silent)
+        if has_leader or not is_running:
             self._last_leader = now
         if state.leader_id not in (INVALID_ID, state.node_id) or not is_running:
             self._last_other_leader = now

@@ -72,6 +72,24 @@ async def test_a_follower_that_is_cut_off_logs_one_line(
     assert "either this node is cut off, or the others are down" in text
 
 
+@pytest.mark.parametrize("votes", [False, True], ids=["learner", "voter"])
+@simulated(logger=LOG)
+async def test_a_member_that_can_only_send_is_reported_on_both_sides(
+    cluster: SimulatedCluster, votes: bool
+) -> None:
+    leader, other, node = (cluster.nodes[i] for i in (1, 2, 3))
+    if not votes:
+        await leader.raft.change_config(add_learners=[node.id])
+    await cluster.wait_applied()
+    for sender in (leader, other):
+        cluster.network.cut(sender.name, node.name)
+    await asyncio.sleep(9)
+    assert ProblemKind.LEADER in [problem.kind for problem in node.raft.metrics().problems]
+    found = [(problem.kind, problem.node_id) for problem in leader.raft.metrics().problems]
+    assert (ProblemKind.SILENT_MEMBER, node.id) in found
+    cluster.network.heal()
+
+
 @simulated(logger=LOG)
 async def test_a_new_leader_does_not_report_members_with_which_it_had_no_contact_before(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
