@@ -260,8 +260,8 @@ class Authenticator:
         # A real member can prove this node's store id only after it has received that id. So the
         # proof is demanded only if the local state shows that the id was passed on. Without a
         # membership, `ClusterFinder` sets `expects_proof` when it reserves a node id, or takes its
-        # id from a found or planned membership. A node that asks to join with a fixed id or with a
-        # ticket has not set it, and demands no proof.
+        # id from a found or planned membership. With a fixed id or a ticket, it is set only when
+        # the leader has accepted the request; see `ask_to_join`.
         if state.membership.peers:
             own = state.membership.peers.get(state.node_id)
             expects_proof = own is None or bool(own.store_id)

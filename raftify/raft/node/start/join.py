@@ -15,13 +15,13 @@ from dataclasses import replace
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.peers import Peer
+from raftify.raft.peers import Membership, Peer
 from raftify.raft.wire.records import encode_peers
 
 
 async def ask_to_join(
     context: NodeContext,
-    change_config: Callable[..., Awaitable[object]],
+    change_config: Callable[..., Awaitable[Membership]],
     members: Mapping[int, Peer],
     *,
     others: Sequence[Peer] = (),
@@ -43,4 +43,9 @@ async def ask_to_join(
     peers = [replace(p, is_joining=not wait_for_vote) for p in (context.state.own_peer(), *others)]
     kind = ConfChangeType.ADD_NODE if wait_for_vote else ConfChangeType.ADD_LEARNER_NODE
     changes = tuple(ConfChangeSingle(kind, peer.node_id) for peer in peers)
-    await change_config(ConfChangeV2(changes=changes, context=encode_peers(peers)), timeout=timeout)
+    change = ConfChangeV2(changes=changes, context=encode_peers(peers))
+    membership = await change_config(change, timeout=timeout)
+    # The membership now has the store id of this learner, so each leader can prove it. Before, an
+    # operator may have added the node without it, and the leader may need the node for a quorum.
+    if context.state.node_id in membership.conf_state.learners:
+        context.state.expects_proof = True

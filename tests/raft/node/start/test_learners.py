@@ -10,7 +10,9 @@ import pytest
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfChangeRejected, DeadlineExceeded, StateMachineError
+from raftify.raft.node.start.join import ask_to_join
 from raftify.raft.wire.records import encode_peers
+from raftify.raft.wire.report import RunningState
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import (
     Journal,
@@ -158,3 +160,19 @@ async def test_a_learner_whose_apply_fails_does_not_become_a_voter(
         await new.outcome()
     assert voters(leader) == {leader.name}
     await leader.raft.propose(b"z")
+
+
+@simulated(1)
+async def test_an_accepted_learner_demands_a_proof(cluster: SimulatedCluster) -> None:
+    leader, node = await cluster.leader(), cluster.new_machine()
+    ticket = await cluster.ticket(node, leader)
+    node.start(ticket.reserved_id)
+    cluster.nodes[node.id] = node
+    context = node.runtime.context
+    await cluster.until(lambda: context.state.running is RunningState.RUNNING)
+    expected_before = context.state.expects_proof
+    await ask_to_join(
+        context, leader.raft.change_config, ticket.peers, wait_for_vote=False, timeout=5
+    )
+    assert (expected_before, context.state.expects_proof) == (False, True)
+    await cluster.until(lambda: node.id in membership(node).conf_state.voters)
