@@ -296,9 +296,10 @@ async def test_two_members_may_have_the_same_address(cluster: SimulatedCluster) 
     """
     _, second, third = await cluster.start(3)
     third.crash()
+    leader = await cluster.leader()
+    await cluster.until(lambda: leader.runtime.context.activity.is_inactive(third.id))
     async with cluster.client() as client:
         await client.set_peers({second.id: third.address})
-    leader = await cluster.leader()
     taken = [peer.address for peer in leader.raft.get_peers().values()]
     assert taken.count(third.address) == 2
     # Each node reports its own address.
@@ -325,7 +326,9 @@ def test_proposal_is_repeated_after_wrong_leader_address(many: bool) -> None:
         leader = await cluster.leader()
         other = next(node for node in cluster.running() if node is not leader)
         async with cluster.client() as client:
-            await client.set_peers({leader.id: other.address})
+            # An old report of the node itself can have the address of an active member.
+            own = leader.runtime.state.own_peer()
+            await client.set_peers([replace(own, address=other.address)])
         await other.raft.wait(10).until(
             lambda metrics: metrics.membership.address_of(leader.id) == other.address
         )

@@ -64,6 +64,7 @@ from raftify.raft.node.membership.checks import (
     check_active_quorum,
     check_learner_caught_up,
     check_machine_names,
+    check_new_addresses,
     learners_first,
     next_feature_level,
     normalize_conf_change,
@@ -209,7 +210,7 @@ class MembershipService:
             await self._removal.transfer_leadership(change, before, timeout=deadline.remaining())
         after = await self._executor.submit(propose, deadline.remaining())
         await self._removal.wait_until_quorum_persisted(
-            change, before, after, timeout=deadline.remaining(), force=force
+            change, after, timeout=deadline.remaining(), force=force
         )
         return after
 
@@ -445,7 +446,9 @@ class MembershipService:
                     raise ConfigError(
                         f"nodes {peer.node_id} and {other.node_id} have the same name {peer.name!r}"
                     )
-        command = SetAddresses(tuple(peers))
-        await self._executor.submit(
-            lambda future, deadline: self._propose_command(command, future, deadline), timeout
-        )
+
+        def propose(future: asyncio.Future[Membership], deadline: float) -> None:
+            check_new_addresses(peers, self._state.membership, self._is_inactive)
+            self._propose_command(SetAddresses(tuple(peers)), future, deadline)
+
+        await self._executor.submit(propose, timeout)

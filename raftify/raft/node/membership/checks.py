@@ -26,6 +26,7 @@ message from it for an election timeout.
 - `check_machine_names` refuses a joining node if an active member has the name of its machine.
 - `learners_first` returns a first change that adds the new voters only as learners.
 
+`check_new_addresses` refuses a `set_peers` that gives one address to two running members.
 `check_adds_only_itself` lets a machine that is no member request only its own addition.
 `next_feature_level` finds the members that prevent a higher feature level: those with an older
 release, and those that have not responded, because they may return with one.
@@ -33,7 +34,7 @@ release, and those that have not responded, because they may return with one.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -211,6 +212,29 @@ def _check_addresses(peers: Iterable[Peer], membership: Membership) -> None:
         if owner != peer.node_id and not is_replacement:
             raise ConfChangeRejected(
                 f"node {peer.node_id} cannot use the address {peer.address}: node {owner} has it"
+            )
+
+
+def check_new_addresses(
+    moved: Sequence[Peer], membership: Membership, is_inactive: Callable[[int], bool]
+) -> None:
+    """Raise ConfChangeRejected if an address occurs twice, or an active member keeps it.
+
+    The address of an inactive member is allowed, because another machine may have received it. A
+    peer with its store id is the node's report about itself, so that node listens on the address.
+    """
+    moved_ids = {peer.node_id for peer in moved}
+    owners = {
+        peer.address: peer.node_id
+        for peer in membership.peers.values()
+        if peer.node_id not in moved_ids and not is_inactive(peer.node_id)
+    }
+    for peer in moved:
+        owner = owners.setdefault(peer.address, peer.node_id)
+        if owner != peer.node_id and not peer.store_id:
+            raise ConfChangeRejected(
+                f"node {peer.node_id} cannot use the address {peer.address}: node {owner} has it. "
+                "To exchange addresses, change both in one call"
             )
 
 

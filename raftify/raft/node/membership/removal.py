@@ -37,14 +37,22 @@ from contextlib import suppress
 from typing import Final
 
 from raftify.concurrency.tasks import Deadline
-from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
-from raftify.errors import DeadlineExceeded, NodeRemoved, NodeStopped, OutcomeUnknown, RaftifyError
+from raftify.core.types import ConfChangeType, ConfChangeV2
+from raftify.errors import (
+    DeadlineExceeded,
+    NodeRemoved,
+    NodeStopped,
+    OutcomeUnknown,
+    ProposalDropped,
+    RaftifyError,
+)
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.membership.checks import normalize_conf_change, voters_after
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.shared.state import NodeState
 from raftify.raft.peers import Membership
+from raftify.raft.transport.interface import NodeApi
 
 _ADVICE: Final = (
     "keep the removed node running, because the others may still need its vote; it stops when they "
@@ -93,7 +101,6 @@ class VoterRemoval:
     async def wait_until_quorum_persisted(
         self,
         change: ConfChangeV2,
-        before: Membership,
         after: Membership,
         *,
         timeout: float,
@@ -112,7 +119,6 @@ class VoterRemoval:
         In all other cases, the voters that `change` adds count like the other voters.
 
         Args:
-            before: the membership before `change`.
             after: the membership that contains `change`.
             force: do not wait for a majority while too few voters are active.
 
@@ -148,33 +154,35 @@ class VoterRemoval:
             with suppress(NodeStopped):
                 self._queue.put_call(self._raw.ping)
         if self._has_new_leader(after):
-            removed_ids = permanently_removed_ids(change, before, after)
             await self._wait_through_new_leader(
-                removed_ids, timeout=deadline.remaining(), force=force
+                after.index, timeout=deadline.remaining(), force=force
             )
 
-    async def _wait_through_new_leader(
-        self, removed_ids: set[int], *, timeout: float, force: bool
-    ) -> None:
-        """Let the new leader wait until a majority has persisted the change.
+    async def _wait_through_new_leader(self, index: int, *, timeout: float, force: bool) -> None:
+        """Let the new leader wait until a majority has persisted the membership with `index`.
 
         This node must not send the original change again, because another change may have reverted
-        it meanwhile. So it asks the new leader to remove `removed_ids` once more. That has no
-        effect, but the leader waits in the same way.
-
-        If `removed_ids` is empty, for example after a demotion, the request is the empty change.
-        That change has no effect only while the configuration is not joint. If another caller has
-        entered a joint configuration meanwhile, this request makes the leader leave it.
+        it meanwhile. So it sends the empty change. That has no effect, but the leader waits in the
+        same way. In a joint configuration of another caller, the empty change would leave it. So
+        the request is valid only for a membership that this node has read, and that is not joint.
         """
-        singles = (ConfChangeSingle(ConfChangeType.REMOVE_NODE, i) for i in sorted(removed_ids))
-        change = ConfChangeV2(changes=tuple(singles))
+
+        async def confirm(leader: NodeApi, remaining: float) -> None:
+            deadline = Deadline(remaining)
+            current = (await leader.get_peers(timeout=remaining)).membership
+            if current.index < index or current.conf_state.voters_outgoing:
+                # `LeaderClient` repeats the request after this error.
+                raise ProposalDropped("the leader has an older membership, or a joint one")
+            await leader.change_config(
+                ConfChangeV2(),
+                timeout=deadline.remaining(minimum=0.001),
+                force=force,
+                if_index=current.index,
+            )
+
         try:
             await self._leader.call(
-                lambda leader, remaining: leader.change_config(
-                    change, timeout=remaining, force=force
-                ),
-                timeout=timeout,
-                what="the request to confirm the change",
+                confirm, timeout=timeout, what="the request to confirm the change"
             )
         except RaftifyError as error:
             # Even if this request was rejected, the original change is applied.
@@ -229,24 +237,11 @@ def check_not_removed(node_id: int, state: NodeState, removal: VoterRemoval) -> 
     known = state.durable_membership
     if known.was_removed(node_id) and not known.was_removed(state.node_id):
         raise NodeRemoved(
-            f"node {node_id} was removed from the cluster; to add the machine again, start it "
-            "with --rejoin or rejoin=True, which keeps the old data in a subdirectory. A blocked "
-            "machine must be unblocked first",
+            f"node {node_id} was removed from the cluster, or its id was skipped when a higher one "
+            "was added; to add the machine with a new id, start it with --rejoin or rejoin=True, "
+            "which keeps the old data in a subdirectory. A blocked machine must be unblocked first",
             acked_by_quorum=removal.is_persisted_by_quorum(),
         )
-
-
-def permanently_removed_ids(
-    change: ConfChangeV2, before: Membership, after: Membership
-) -> set[int]:
-    """Return the ids that `change`, or an earlier change, has removed. They are never used again.
-
-    A change may also "remove" an id that was not assigned yet. Such an id is not returned: a new
-    node may receive it at any time.
-    """
-    named = {s.node_id for s in change.changes if s.change_type is ConfChangeType.REMOVE_NODE}
-    missing = named | (before.member_ids() - after.member_ids())
-    return {node_id for node_id in missing if after.was_removed(node_id)}
 
 
 def _removes_voters(change: ConfChangeV2) -> bool:

@@ -330,3 +330,12 @@ async def test_the_next_leader_completes_the_replacement_of_a_leader(
             add={new.id: new.address}, add_learners=[leader.id], timeout=30
         )
     assert set(after.conf_state.voters) == {new.id, *(node.id for node in rest)}
+
+
+@simulated()
+async def test_set_peers_refuses_the_address_of_an_active_member(cluster: SimulatedCluster) -> None:
+    async with cluster.client() as client:
+        for moved in ({2: cluster.nodes[3].address}, {2: "new:1", 3: "new:1"}):
+            with pytest.raises(ConfChangeRejected, match="cannot use the address"):
+                await client.set_peers(moved)
+        await client.set_peers({2: cluster.nodes[3].address, 3: cluster.nodes[2].address})

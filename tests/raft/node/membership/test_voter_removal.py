@@ -6,6 +6,7 @@ The cluster then survives the failure of any other single node, too. Runs in vir
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -337,3 +338,22 @@ async def test_the_new_leader_waits_for_a_quorum_if_the_old_one_became_a_learner
     assert set(left.conf_state.voters) == voters
     assert left.conf_state.learners == (leader.id,)
     assert all(n.runtime.state.durable_membership.index >= left.index for n in learners)
+
+
+@simulated(4)
+async def test_the_confirmation_does_not_leave_the_joint_configuration_of_another_caller(
+    cluster: SimulatedCluster,
+) -> None:
+    leader, (former, demoted, other) = await leader_and_followers(cluster)
+    change = one(LEARN, demoted.id)
+    after = await leader.raft.change_config(change)
+    joint = await leader.raft.change_config(
+        add_learners=[other.id], transition=ConfChangeTransition.EXPLICIT
+    )
+    await cluster.wait_applied()
+    # `former` acts as the leader that has made the demotion, and has lost its role since.
+    with suppress(OutcomeUnknown):
+        await former.runtime._removal.wait_until_quorum_persisted(
+            change, after, timeout=2, force=False
+        )
+    assert membership(leader).conf_state == joint.conf_state
