@@ -163,7 +163,7 @@ class PendingConfChange(ConfChangeRejected):
 
 
 class TransferRejected(Rejected):
-    """The selected node cannot become leader: it is no voter, is not running or lags behind."""
+    """The selected node cannot become leader: it is no voter, or no other voter is active."""
 
 
 class JoinRejected(Rejected):

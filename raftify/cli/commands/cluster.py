@@ -46,6 +46,7 @@ from raftify.cli.output import (
 from raftify.cli.repair.members import add_member_checks
 from raftify.core.types import ConfChangeV2
 from raftify.errors import ConfChangeRejected, ConfigError, RaftifyError
+from raftify.errors.effects import EarlierEffect
 from raftify.errors.text import printable
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.peers import ClusterView, Membership, Peer, Peers
@@ -390,9 +391,10 @@ async def _remove(client: RaftServiceClient, arguments: argparse.Namespace) -> M
         membership = await client.block_machines(sorted(names))
         # A machine has two ids while it replaces a lost disk. Both must lose their rights.
         ids = sorted({*ids, *(i for i, p in membership.peers.items() if p.machine_name in names)})
-    return await client.change_config(
-        remove=ids, force=arguments.force, if_index=arguments.if_index
-    )
+    with EarlierEffect("the machines were blocked" if arguments.block else ""):
+        return await client.change_config(
+            remove=ids, force=arguments.force, if_index=arguments.if_index
+        )
 
 
 async def _block(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:
@@ -421,7 +423,8 @@ async def _update(client: RaftServiceClient, arguments: argparse.Namespace) -> M
     _check_unique([each for each, _ in arguments.members])
     moved = [Peer(await _id(client, each), address) for each, address in arguments.members]
     await client.set_peers(Peers(moved))
-    return (await client.get_cluster_view()).membership
+    with EarlierEffect("the addresses were changed"):
+        return (await client.get_cluster_view()).membership
 
 
 async def _leave_joint(client: RaftServiceClient, arguments: argparse.Namespace) -> Membership:

@@ -4,7 +4,8 @@ They use the same keys as the package `concurrency` of etcd's Go client, and as 
 all three exclude each other. Each *contender*, a holder or a waiter, has the key NAME/LEASE, with
 the id of its lease in hex. A request without a lease gets one of 60 s, which the member does not
 renew. The key with the lowest `create_revision` among all keys that begin with NAME/ holds the
-lock. An election is a lock whose key has a value, and its holder is the election's leader, not that
+lock. As in etcd, this includes the keys of a lock NAME/OTHER.
+An election is a lock whose key has a value, and its holder is the election's leader, not that
 of Raft.
 
 A Lock or Campaign call responds only when its key is the oldest. Example: three keys were created
@@ -21,7 +22,8 @@ Observe sends each new leader or value.
 Invariants:
 
 - A call that fails or is cancelled deletes its key, so that the key does not block the later
-  contenders. If the deletion fails, the key stays until its lease ends.
+  contenders. If the deletion fails, the key stays until its lease ends, and the call reports an
+  unknown outcome.
 - The call keeps the key instead if an earlier call with the same lease holds the lock with it, or
   if a later call has written it again.
 """
@@ -50,7 +52,7 @@ from raftify.coordination.store.operations import (
     TxnOp,
 )
 from raftify.coordination.store.watches import WatchHub
-from raftify.errors import RaftifyError
+from raftify.errors import OutcomeUnknown, RaftifyError
 from raftify.raft.transport.services import StatusCode, StatusError
 
 #: The TTL in seconds of the lease that is granted for a request without a lease, as in etcd.
@@ -91,24 +93,35 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes) -> tup
         return own, own.mod_revision if own == holder else await _wait_for_predecessors(
             call, name, own
         )
-    except BaseException:
-        # Delete the key. If that fails, the key ends with its lease.
+    except BaseException as error:
         with suppress(RaftifyError):
-            own, holder = (result.kvs[0] for result in (await adding).results[1:])
-            # If the key existed and held the lock before this call, an earlier call has the lock.
-            if own != holder or own.version == 1:
-                # If a later call with this lease has written the key again, that call needs it.
-                unchanged = Compare(key, "mod_revision", "==", own.mod_revision)
-                delete = (TxnOp(delete=DeleteRange(key)),)
-                # An earlier call has created the key, and may have got the lock meanwhile. So
-                # delete the key only if an older one exists.
-                if own.version > 1:
-                    first = own.create_revision - 1
-                    is_oldest = Compare(name + b"/", "create_revision", ">", first, name + b"0")
-                    delete = (TxnOp(txn=Txn((is_oldest,), (), delete)),)
-                removal = Txn((unchanged,), delete)
-                await node.call(KeyValueStore.txn, removal)
+            await adding
+        if not adding.exception():
+            try:
+                await _withdraw(node, name, adding.result())
+            except RaftifyError:
+                # The key ends with its lease. A status such as "no leader" would hide that.
+                if isinstance(error, Exception) and not isinstance(error, StatusError):
+                    raise OutcomeUnknown("the key of the failed call may still exist") from error
         raise
+
+
+async def _withdraw(node: MemberCaller, name: bytes, added: OpResult) -> None:
+    """Delete the key that a failed call has written, unless another call needs it."""
+    own, holder = (result.kvs[0] for result in added.results[1:])
+    # If the key existed and held the lock before this call, an earlier call has the lock.
+    if own == holder and own.version > 1:
+        return
+    # If a later call with this lease has written the key again, that call needs it.
+    unchanged = Compare(own.key, "mod_revision", "==", own.mod_revision)
+    delete = (TxnOp(delete=DeleteRange(own.key)),)
+    # An earlier call has created the key, and may have got the lock meanwhile. So delete the key
+    # only if an older one exists.
+    if own.version > 1:
+        first = own.create_revision - 1
+        is_oldest = Compare(name + b"/", "create_revision", ">", first, name + b"0")
+        delete = (TxnOp(txn=Txn((is_oldest,), (), delete)),)
+    await node.call(KeyValueStore.txn, Txn((unchanged,), delete))
 
 
 async def _wait_for_predecessors(call: EtcdCall, name: bytes, own: StoredKey) -> int:

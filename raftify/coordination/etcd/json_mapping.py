@@ -2,8 +2,8 @@
 
 protobuf's `json_format` does the conversion. This module adds two things. `from_json` checks a
 request more strictly, because any client can send it: it limits the number of values, and rejects
-invalid base64. It drops unknown fields without an error. `json_parts` converts a large response in
-small parts, so that the gateway can pause between them.
+invalid base64. Like etcd's gateway, it drops unknown fields, which a newer client can send.
+`json_parts` converts a large response in small parts, so that the gateway can pause between them.
 
 For this, `json_parts` splits an encoded message of more than 4 KiB into its fields, without
 decoding them. For example, a RangeResponse with 50,000 keys has 50,000 fields `kvs`. Each is

@@ -1,7 +1,8 @@
 """Joining and leaving: the implementation of `Raft.join_cluster` and `Raft.leave`.
 
 Both calls ask the leader for a membership change. The response can be lost, and another change can
-be pending. So both repeat their request until their deadline, which is safe.
+be pending. So both repeat their request until their deadline, which is safe. After an attempt with
+an unknown outcome, they report a rejection as OutcomeUnknown, too.
 
 A joining node does not know the leader yet. So `join` checks the tickets, and calls the members
 that its own ticket names, with a temporary client. It returns when this node has received a
@@ -31,6 +32,7 @@ from raftify.errors import (
     PendingConfChange,
 )
 from raftify.errors.arguments import check_bool, seconds
+from raftify.errors.effects import EarlierEffect
 from raftify.errors.timeouts import naming_timeout
 from raftify.raft.client import create_client
 from raftify.raft.node.node import RaftNode
@@ -127,22 +129,25 @@ async def _add_nodes(
         connect=node.connect,
         source=node.random,
     ) as client:
-        while True:
-            try:
-                await ask_to_join(
-                    node.context,
-                    client.change_config,
-                    own.peers,
-                    others=others,
-                    wait_for_vote=True,
-                    timeout=deadline.remaining(minimum=0.001),
-                )
-            except (OutcomeUnknown, PendingConfChange):
-                if deadline.remaining() <= node.config.tick_interval:
-                    raise
-                await asyncio.sleep(node.config.tick_interval)
-            else:
-                return
+        with EarlierEffect() as earlier:
+            while True:
+                try:
+                    await ask_to_join(
+                        node.context,
+                        client.change_config,
+                        own.peers,
+                        others=others,
+                        wait_for_vote=True,
+                        timeout=deadline.remaining(minimum=0.001),
+                    )
+                except (OutcomeUnknown, PendingConfChange) as error:
+                    if isinstance(error, OutcomeUnknown):
+                        earlier.done = "an earlier attempt may have added the node"
+                    if deadline.remaining() <= node.config.tick_interval:
+                        raise
+                    await asyncio.sleep(node.config.tick_interval)
+                else:
+                    return
 
 
 async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
@@ -152,8 +157,8 @@ async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
     deadline = Deadline(timeout)
     node.state.pending_leave_calls += 1
     try:
-        with naming_timeout(timeout):
-            await _remove_self(node, deadline, force=force)
+        with EarlierEffect() as earlier, naming_timeout(timeout):
+            await _remove_self(node, deadline, earlier, force=force)
     except BaseException:
         node.state.pending_leave_calls -= 1
         raise
@@ -164,7 +169,9 @@ async def leave(node: RaftNode, *, timeout: float | None, force: bool) -> None:
     await node.quit(handover=False)
 
 
-async def _remove_self(node: RaftNode, deadline: Deadline, *, force: bool) -> None:
+async def _remove_self(
+    node: RaftNode, deadline: Deadline, earlier: EarlierEffect, *, force: bool
+) -> None:
     """Ask the leader to remove this node. Repeat the request until `deadline`."""
     node_id = node.state.node_id
     change = ConfChangeV2(changes=(ConfChangeSingle(ConfChangeType.REMOVE_NODE, node_id),))
@@ -177,7 +184,9 @@ async def _remove_self(node: RaftNode, deadline: Deadline, *, force: bool) -> No
                 timeout=deadline.remaining(),
                 what=f"the removal of node {node_id}",
             )
-        except (OutcomeUnknown, PendingConfChange, NoLeader):
+        except (OutcomeUnknown, PendingConfChange, NoLeader) as error:
+            if isinstance(error, OutcomeUnknown):
+                earlier.done = f"an earlier attempt may have removed node {node_id}"
             if node.state.membership.was_removed(node_id):
                 # Do not repeat the request: a removed node may not learn of a new leader.
                 return

@@ -434,6 +434,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             ConfChangeRejected: this is the last voter (use `quit`), or the removal needs `force`,
                 or the configuration is joint until `leave_joint` is called.
             NoLeader: no leader accepted the removal within `timeout`. The node keeps running.
+            OutcomeUnknown: the removal may take effect. The node keeps running until then.
             DeadlineExceeded: the node was removed, but a majority has not confirmed it within
                 `timeout`. The node keeps running until then, and `run` returns without an error.
             NodeStopped: the node stopped for another reason.
@@ -468,6 +469,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             ConfigError: an argument is invalid.
             NoLeader: no leader answered within `timeout` seconds.
             JoinRejected: a member already has this address.
+            OutcomeUnknown: an id may have been reserved. Repeat the call.
         """
         config = with_arguments(config, secret, insecure=insecure)
         reachable_address("raft_addr", raft_addr)
@@ -492,6 +494,7 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             JoinRejected: a ticket is for another cluster or node, or its id was removed.
             NodeStopped: this node stopped; the message has the cause.
             NoLeader: no leader accepted the change within `timeout` seconds.
+            OutcomeUnknown: the nodes may have been added, possibly only as learners.
         """
         await join_leave.join(self._node, tickets, timeout=timeout)
 
@@ -758,8 +761,9 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
 
         Raises:
             ConfigError: `node_id` is not a valid id.
-            TransferRejected: the node is not a voter, or did not become leader within an election
-                timeout, or no other voter is active.
+            TransferRejected: the node is not a voter, or no other voter is active.
+            OutcomeUnknown: the node did not become leader within an election timeout. It may still
+                do so, or another node was elected.
             NoLeader: the cluster has no leader.
         """
         node = self._node

@@ -39,6 +39,8 @@ from raftify.core.types import INVALID_ID, Message
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
+    NodeStopped,
+    OutcomeUnknown,
     Overloaded,
     PeerRejected,
     PeerUnreachable,
@@ -46,6 +48,7 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import as_list, check_bool, text
 from raftify.errors.arguments import seconds as checked_seconds
+from raftify.errors.effects import EarlierEffect
 from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.raft.client.leader_call import LeaderCall, NodeRequest
@@ -463,6 +466,7 @@ class RaftServiceClient(MembershipChanges):
 
         Raises:
             ConfigError: one of the ids is not a member.
+            ConfChangeRejected: an address occurs twice, or an active member keeps it.
         """
         if isinstance(peers, Mapping):
             moved = [
@@ -491,10 +495,18 @@ class RaftServiceClient(MembershipChanges):
         address = reachable_address("raft_addr", raft_addr)
         text("identity", identity)
         seconds = checked_seconds(timeout, self._timeout)
-        return await self._call(self._endpoints.enter(), seconds, repeatable=True).run(
-            lambda node, remaining: node.request_id(address, identity, timeout=remaining),
-            ask_members=True,
-        )
+        earlier = EarlierEffect()
+
+        async def request(node: RemoteNode, remaining: float) -> ClusterJoinTicket:
+            try:
+                return await node.request_id(address, identity, timeout=remaining)
+            except (OutcomeUnknown, NodeStopped):
+                earlier.done = "an earlier attempt may have reserved an id"
+                raise
+
+        with earlier:
+            call = self._call(self._endpoints.enter(), seconds, repeatable=True)
+            return await call.run(request, ask_members=True)
 
     async def transfer_leader(
         self, node_id: int | None = None, *, timeout: float | None = None
@@ -505,7 +517,8 @@ class RaftServiceClient(MembershipChanges):
             node_id: by default a healthy voter that has caught up.
 
         Raises:
-            TransferRejected: the node cannot become leader, or no other voter is active.
+            TransferRejected: the node is not a voter, or no other voter is active.
+            OutcomeUnknown: the node did not become leader in time; see `Raft.transfer_leader`.
         """
         if node_id is not None:
             check_node_id(node_id)

@@ -19,8 +19,7 @@ from __future__ import annotations
 
 import logging
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from typing import TypeVar, cast
 
@@ -38,9 +37,9 @@ from raftify.errors import (
     LocalApplyPending,
     NotLeader,
     OutcomeUnknown,
-    Rejected,
 )
 from raftify.errors.arguments import as_list, check_bool
+from raftify.errors.effects import EarlierEffect
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
 from raftify.raft.config import TlsConfig
@@ -210,21 +209,6 @@ def _check(changes: list[ConfChangeSingle]) -> None:
     check_ids(single.node_id for single in changes)
 
 
-@contextmanager
-def _after_step(done: str, timeout: float) -> Iterator[None]:
-    """Turn a `Rejected` of the block into OutcomeUnknown, because an earlier step had an effect.
-
-    Args:
-        done: says what the earlier step has changed.
-        timeout: the seconds of the whole call, which the messages name.
-    """
-    try:
-        with naming_timeout(timeout):
-            yield
-    except Rejected as error:
-        raise OutcomeUnknown(f"{done}, but the rest of the call failed: {error}") from error
-
-
 T = TypeVar("T")
 
 
@@ -330,21 +314,23 @@ class MembershipChanges(ABC):
         """
         remaining = partial(Deadline(timeout).remaining, minimum=0.001)
         pending: LocalApplyPending | None = None
-        has_changed = False  # an earlier round has sent a change that is not empty
+        earlier = EarlierEffect()
 
         async def execute(change: ConfChangeV2) -> Membership:
             # LocalApplyPending means that the whole call has taken effect. So the error is kept,
             # and raised only if this step was the last one.
-            nonlocal pending, has_changed
+            nonlocal pending
             pending = None
-            step = _after_step("the voters were changed", timeout) if has_changed else nullcontext()
-            has_changed = has_changed or bool(change.changes)
             try:
-                with step, naming_timeout(timeout):
-                    return await self.change_config(change, force=force, timeout=remaining())
+                with earlier, naming_timeout(timeout):
+                    result = await self.change_config(change, force=force, timeout=remaining())
             except LocalApplyPending as error:
                 pending = error
-                return cast("Membership", error.result)
+                result = cast("Membership", error.result)
+            # The empty change has an effect, too, if it leaves a joint configuration.
+            if change.changes or result.index > membership.index:
+                earlier.done = "the voters were changed"
+            return result
 
         membership = await self._present_membership(timeout, confirmed=False)
         confirmed = False  # a quorum has confirmed the leader that returned a membership
@@ -429,7 +415,7 @@ class MembershipChanges(ABC):
                 f"node {node_id} {'is a voter already' if is_voter else 'was added as a learner'}"
             )
             try:
-                with _after_step(done, timeout):
+                with EarlierEffect(done), naming_timeout(timeout):
                     await self.wait_for_member(node_id, timeout=deadline.remaining(minimum=0.001))
             except DeadlineExceeded as error:
                 late = DeadlineExceeded(
@@ -563,7 +549,7 @@ class MembershipChanges(ABC):
             try:
                 if not is_repetition:
                     return await send(timeout=timeout)
-                with _after_step("the new members were added", timeout):
+                with EarlierEffect("the new members were added"), naming_timeout(timeout):
                     return await send(timeout=deadline.remaining(minimum=0.001))
             except OutcomeUnknown as error:
                 if error.reason is not ErrorReason.CHANGE_INTERRUPTED or not deadline.remaining():

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from random import Random
 
-from raftify.errors import ConfigError, StorageError, TransferRejected
+from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, StorageError
 from raftify.raft.node.start.open_store import prepare_store
 from raftify.raft.peers import Address
 from raftify.testing.fault_injection.context import Actor, RunContext, SimulationFailed
@@ -208,8 +207,13 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     context.count_fault(f"leader cannot reach a voter {kind} pre-vote")
     term = leader.runtime.state.term
     context.cluster.network.cut(leader.name, voter.name)
-    with suppress(TransferRejected):
+    try:
         await leader.raft.transfer_leader(voter.id, timeout=_TRANSFER_TIMEOUT)
+    except DeadlineExceeded:
+        raise  # the leader must abort the transfer earlier
+    except OutcomeUnknown:
+        pass
+    else:
         raise SimulationFailed(f"{leader} cannot reach {voter}, but reports a transfer to it")
     await asyncio.sleep(_PARTITION_TIMEOUTS * context.election_timeout(leader))
     context.cluster.network.reconnect(leader.name, voter.name)

@@ -27,6 +27,8 @@ Invariants:
 - Only a voter of the incoming configuration becomes a target, never a learner or an outgoing voter.
 - `choose` never returns an inactive voter. If no candidate is ready, it still returns the best one.
 - `transfer` returns only when this node knows that the target leads.
+- A transfer that has begun never ends with `Rejected`. The target can still receive the request to
+  campaign after the leader has aborted the transfer.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from typing import Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID
-from raftify.errors import NotLeader, RaftifyError, TransferRejected
+from raftify.errors import NotLeader, OutcomeUnknown, RaftifyError, TransferRejected
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import label_of
 from raftify.raft.wire.report import MemberHealth
@@ -145,8 +147,9 @@ class LeaderTransfer:
         With `to` 0, use `choose`.
 
         Raises:
-            TransferRejected: `to` is not a voter, or did not become leader within one election
-                timeout (more if the disks are slow), or no other voter is active.
+            TransferRejected: `to` is not a voter, or no other voter is active.
+            OutcomeUnknown: `to` did not become leader within one election timeout (more if the
+                disks are slow), or another node was elected.
             DeadlineExceeded: not finished within `timeout` seconds.
         """
         if to == self._state.node_id and self._state.is_leader:
@@ -244,7 +247,7 @@ class LeaderTransfer:
                 await self._executor.submit(abort, deadline.remaining())
         if state.leader_id == state.node_id:
             self._not_ready_until[to] = asyncio.get_running_loop().time() + self._failure_memory
-            raise TransferRejected(
+            raise OutcomeUnknown(
                 f"{target} did not become leader {why}: check that it is running and has caught up"
             )
         await state.wait_until(
@@ -254,5 +257,5 @@ class LeaderTransfer:
         )
         if state.leader_id != to:
             elected = label_of(state.membership, state.leader_id)
-            raise TransferRejected(f"{elected} was elected instead of {target}")
+            raise OutcomeUnknown(f"{elected} was elected instead of {target}")
         return to

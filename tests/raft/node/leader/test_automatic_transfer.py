@@ -21,7 +21,6 @@ from raftify.errors import (
     DeadlineExceeded,
     OutcomeUnknown,
     RaftifyError,
-    TransferRejected,
 )
 from raftify.raft.client import create_client
 from raftify.raft.config import Config
@@ -509,7 +508,7 @@ async def test_a_transfer_ends_when_its_target_stops(cluster: SimulatedCluster) 
     await asyncio.sleep(0.5)  # the leader learns that the target is connected
     start, transfer = cluster.now, asyncio.create_task(leader.raft.transfer_leader(target.id))
     target.crash(power_lost=False)
-    with pytest.raises(TransferRejected, match="before its connection failed"):
+    with pytest.raises(OutcomeUnknown, match="before its connection failed"):
         await transfer
     assert leader.raft.is_leader()
     assert not leader.runtime.context.raw.lead_transferee

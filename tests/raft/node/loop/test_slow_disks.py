@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from raftify.core.types import Role
-from raftify.errors import DeadlineExceeded, TransferRejected
+from raftify.errors import DeadlineExceeded, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import Journal, add_machines, set_known, start, voters, with_machines
 from tests.support.simulation import FEW_HEARTBEATS, follower, simulated
@@ -115,7 +115,7 @@ async def test_a_transfer_to_a_silent_voter_ends(cluster: SimulatedCluster) -> N
         await leader.raft.propose(entry)
     target.pause()
     began = cluster.now
-    with pytest.raises(TransferRejected):
+    with pytest.raises(OutcomeUnknown, match="did not become leader"):
         await leader.raft.transfer_leader(target.id, timeout=15)
     assert 3.5 < cluster.now - began < 4.5
     target.resume()
