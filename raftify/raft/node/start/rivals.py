@@ -140,7 +140,15 @@ class Rivals:
         if state.leader_id and not state.is_leader:
             effect = f"{state.label} does not become leader"
         if uid in self._state.membership.predecessor_uids:
-            text = f"this cluster was recovered, but old members still run at {where}: stop them"
+            text = f"this cluster was recovered, but old members still run at {where}"
+            if self._discovery.is_unused():
+                # Stopping the old members would lose their writes, if they have a majority.
+                text += (
+                    ". If the recovery was a mistake, stop this node, and start it with an empty "
+                    "directory. Otherwise stop them"
+                )
+            else:
+                text += ": stop them"
             text += f". Until then, {effect}" if is_rival else ""
         elif is_rival:
             text = (

@@ -170,6 +170,7 @@ async def test_a_working_majority_continues_beside_a_recovered_member(
     assert await can_write(c)
     assert not await can_write(a)
     assert "n1:7000 was recovered or restored as a new cluster" in caplog.text
+    assert "If the recovery was a mistake, stop this node" in caplog.text
     a.crash()
     a.storage.wipe()
     await start(a)
