@@ -22,6 +22,7 @@ from raftify.coordination.store.state import Coordination
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.fault_injection import RunReport, SimulationFailed, main
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
+from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
 from raftify.testing.simulation.node import SimulatedNode
 from tests.support.coordination import ServiceMembers
 from tests.support.simulation import stop_all
@@ -185,7 +186,7 @@ class FaultRun:
         self.world.heal()
         with closing(survivor.storage.open(self.world.config, self.world.logger)) as storage:
             assert isinstance(storage, RecordStorage)
-            storage.recover(now=0)  # the real time would make each run different
+            storage.recover(now=WALL_CLOCK_START)  # the real time would make each run different
         await self.members.restart(survivor)
         await self.start(survivor)
         for node in lost:

@@ -127,7 +127,8 @@ MAX_TTL: Final = 9e9
 #: revisions to clients, and a fencing token must not be used twice.
 _RECOVERY_STEP: Final = 10**9
 #: Only an attack leads to a higher term. It must not become a revision, which has 63 bits.
-_MAX_TERM: Final = 1 << 53
+#: `recover` lowers the terms of such entries to this value, so a replay gives the same revision.
+_MAX_TERM: Final = 1 << 52
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
     "==": operator.eq,

@@ -89,8 +89,9 @@ MAX_ENTRY_BYTES: Final = 2 * _BATCH_BYTES + MAX_TRANSACTION_BYTES
 #: Each recovery adds at least this to the revision. A recovery can lose transactions, and their
 #: revisions must not be used again, because programs use them as fencing tokens.
 RECOVERY_STEP: Final = 10**9
-#: Only an attack leads to a higher term. It must not become a revision, which could overflow.
-_MAX_TERM: Final = 1 << 53
+#: Only an attack leads to a higher term. It must not become a revision, which must stay below 2**53
+#: to be exact in JSON.
+_MAX_TERM: Final = 1 << 52
 #: The value of `Executor.position` while no command runs.
 IDLE: Final = -1
 

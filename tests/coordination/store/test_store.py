@@ -26,6 +26,7 @@ from raftify.coordination.store.operations import (
     TxnOp,
     in_range,
 )
+from raftify.raft.storage.log_state import MAX_RECOVERED_TERM
 from tests.support.coordination import ServiceMembers, simulated_service
 from tests.support.ports import free_address
 from tests.support.programs import program
@@ -118,6 +119,16 @@ def test_the_history_is_bounded_and_a_missing_part_is_reported() -> None:
     assert int(state.range(Range(b"a", revision=state.compacted)).kvs[0].value) == state.compacted
     with pytest.raises(RevisionCompacted):
         state.events(b"a", b"", state.compacted - 1, is_new=False)
+
+
+def test_a_replay_after_an_attack_gives_the_same_revision() -> None:
+    """`recover` lowers the terms of the entries that an attack has raised."""
+    revisions = set()
+    for term in (1 << 60, MAX_RECOVERED_TERM):
+        state = KeyValueStore()
+        state.clock = store.EntryClock(recoveries=1, term=term)
+        revisions.add(state.put(Put(b"a")).revision)
+    assert revisions == {MAX_RECOVERED_TERM + 1}
 
 
 @pytest.mark.long
