@@ -40,7 +40,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stdout, suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -308,7 +308,15 @@ async def _save(arguments: argparse.Namespace) -> None:
     path: Path = arguments.path
     directory = path if is_series else path.parent
     with ProgressReport() as progress, _partial_file(directory) as (partial, file):
-        await _download_from_any(arguments, file, progress)
+
+        def check_header() -> None:
+            # A member that has sent a whole backup counts it as made. The alert for missing backups
+            # would then stay silent, although each one is refused.
+            file.flush()
+            if header := find_header(partial):
+                _check_replaces(header, path)
+
+        await _download_from_any(arguments, file, progress, check_header)
         progress.step("syncing")
         file.flush()
         sync_file(file.fileno())
@@ -414,9 +422,14 @@ def _skip_on_error(path: Path) -> Iterator[None]:
 
 
 async def _download_from_any(
-    arguments: argparse.Namespace, file: BinaryIO, progress: ProgressReport
+    arguments: argparse.Namespace,
+    file: BinaryIO,
+    progress: ProgressReport,
+    on_first_chunk: Callable[[], None] = lambda: None,
 ) -> None:
     """Download a backup into `file` from the first member in ADDR that can send one.
+
+    `on_first_chunk` is called when `file` has the beginning of a backup, and may raise ConfigError.
 
     Raises:
         ConfigError: a setting is wrong, so another member would not help.
@@ -430,7 +443,7 @@ async def _download_from_any(
         try:
             for _ in range(_ATTEMPTS):
                 try:
-                    return await _download(node, arguments, file, progress)
+                    return await _download(node, arguments, file, progress, on_first_chunk)
                 except (Compacted, SnapshotOutOfDate):
                     errors[address] = (
                         f"{address} compacts its log too fast: raise Config.snapshot_keep_bytes"
@@ -451,7 +464,11 @@ async def _download_from_any(
 
 
 async def _download(
-    node: NodeApi, arguments: argparse.Namespace, file: BinaryIO, progress: ProgressReport
+    node: NodeApi,
+    arguments: argparse.Namespace,
+    file: BinaryIO,
+    progress: ProgressReport,
+    on_first_chunk: Callable[[], None],
 ) -> None:
     """Replace the content of `file` by a backup of `node`. `--timeout` applies to each chunk."""
     file.seek(0)
@@ -461,6 +478,8 @@ async def _download(
     update = progress.step("receiving")
     while True:
         file.write(chunk.data)
+        if file.tell() == len(chunk.data):
+            on_first_chunk()
         # True if this chunk has crossed a multiple of `_SYNC_BYTES`.
         if file.tell() % _SYNC_BYTES < len(chunk.data):
             sync_file(file.fileno())

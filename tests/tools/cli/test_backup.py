@@ -126,6 +126,15 @@ def test_retention_keeps_the_backups_of_a_cluster_with_equal_members(tmp_path: P
     assert {path.read_bytes() for path in tmp_path.iterdir()} == {*files}
 
 
+def test_a_refused_backup_ends_after_its_header(file: Path, capsys: Capture) -> None:
+    """A member that has sent a whole backup records its time, which suppresses the alert."""
+    recovered = sample("recovered", index=9)
+    chunks = iter([BackupChunk("id", recovered[:-1], 0), BackupChunk("id", recovered[-1:], 1)])
+    assert backup(chunks, file) == 2
+    assert "from before a recovery" in capsys.readouterr().err
+    assert next(chunks, None) is not None
+
+
 def test_a_file_that_appears_during_the_download_is_not_replaced(tmp_path: Path) -> None:
     def responses() -> Any:
         (tmp_path / "file").write_text("notes")
