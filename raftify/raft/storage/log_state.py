@@ -309,7 +309,11 @@ def plan_recovery(
     term = state.hard_state.term
     if term > MAX_RECOVERED_TERM:
         term = min(last_term, MAX_RECOVERED_TERM)
-    term = max(term + RECOVERY_TERM_STEP, min(int(now * 1e6), MAX_RECOVERED_TERM))
+    term += RECOVERY_TERM_STEP
+    # A later time comes from a wrong clock. All terms of the new cluster would count as an attack,
+    # so later recoveries would repeat them.
+    if (microseconds := int(now * 1e6)) < MAX_RECOVERED_TERM:
+        term = max(term, microseconds)
     membership = Membership(
         index=state.last_index,
         conf_state=ConfState(voters=(own.node_id,)),

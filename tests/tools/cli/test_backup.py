@@ -296,7 +296,7 @@ def test_a_repeated_restore_keeps_data_that_was_moved_back(file: Path) -> None:
     assert (directory / "log.mdb").read_text() == "the only log"
 
 
-@pytest.mark.parametrize("clock", [0.0, 2e9])
+@pytest.mark.parametrize("clock", [0.0, 2e9, 5e9])
 def test_a_later_restore_has_a_higher_term(file: Path, clock: float) -> None:
     def term_of_restore(name: str, now: float, *options: str) -> int:
         with patch("time.time", return_value=now):
@@ -305,7 +305,8 @@ def test_a_later_restore_has_a_higher_term(file: Path, clock: float) -> None:
 
     first = term_of_restore("first", 1.8e9)
     assert term_of_restore("second", 1.8e9 + 1) == first + 10**6
-    assert term_of_restore("third", clock) > 10**9
+    # A clock after the year 2112 must not lead to a term that counts as an attack.
+    assert 10**9 < term_of_restore("third", clock) < 2**51
     assert term_of_restore("fourth", clock, f"--after-term={first}") >= first + 10**9
 
 
