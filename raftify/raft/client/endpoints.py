@@ -362,7 +362,9 @@ class EndpointTracker:
             )
         if (name and not self._cluster_id) or (uid and not self._cluster_uid):
             self._bind(self._cluster_id or name, uid)
-        self._term = max(self._term, view.term)
+        # A node without a UID can be joining a successor, and then reports the term of that one.
+        if uid:
+            self._term = max(self._term, view.term)
         return ""
 
     def _is_successor(self, view: ClusterView) -> bool:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 from raftify.errors import DeadlineExceeded, NoLeader, PeerRejected
+from raftify.raft.peers import Membership
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.cluster import virtual_time
@@ -156,6 +158,33 @@ async def test_a_client_follows_a_second_restore_but_does_not_go_back(
         await restore(1.8e9)
         with pytest.raises(PeerRejected, match="another cluster"):
             await client.propose(b"a")
+
+
+@simulated(invariants=False)
+async def test_a_joining_node_does_not_hide_a_second_restore(
+    cluster: SimulatedCluster[Tally],
+) -> None:
+    """Until it has a snapshot, that node reports the new cluster's term, but no UID."""
+    node, joining, _ = cluster.nodes.values()
+    async with cluster.client(timeout=60) as client:
+        await client.propose(b"a")
+        await cluster.converge()
+        await stop_all(cluster)
+        copy = node.storage.backup()
+        recover(node, 1.8e9)
+        node.start()
+        await client.propose(b"a")
+        node.crash()
+        node.storage.restore(copy)
+        recover(node, 1.8e9 + 1)
+        node.start()
+        leader = await cluster.leader()
+        view = await leader.runtime.api.get_peers(timeout=1)
+        view = replace(view, node_id=4, membership=Membership())
+        remote = client._endpoints.node(joining.address)
+        with patch.object(remote, "get_peers", AsyncMock(return_value=view)):
+            await client._endpoints.ask(joining.address, 1)
+        assert await client.propose(b"a") == b"a:2"
 
 
 @simulated(invariants=False)
