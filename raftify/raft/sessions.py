@@ -32,6 +32,8 @@ Invariants:
   called *slots*. Another limit counts the bytes of large results, and only drops results.
 - A session is visible only to its owner. An owner that reaches a limit loses its own oldest
   sessions or results. If that frees too few slots, its request is rejected.
+- The new sessions of an owner, which have made no request yet, can keep half of its slots. Its used
+  sessions can keep the other half. So a flood of one kind does not remove all of the other kind.
 - The clocks never go back. Sessions expire by the elapsed time, which no wall clock influences.
 """
 
@@ -114,9 +116,6 @@ _SESSION_SLOTS: Final = 4
 _SMALL_RESULT_BYTES: Final = 128
 #: The bytes that each large result counts beside its data.
 _RESULT_OVERHEAD: Final = 256
-#: An owner with more new sessions than this loses these first. Otherwise it loses its used sessions
-#: first, so that concurrent registrations do not remove each other before their first request.
-_NEW_SESSIONS: Final = 1024
 MICROSECONDS: Final = 1_000_000
 
 #: Begins a snapshot file with a `SessionTable`: the prefix, and the table's size and CRC-32.
@@ -348,9 +347,13 @@ class SessionTable:
 
         The `keep` most recently used sessions stay. The new slots count twice in the condition,
         because they increase the owner's use and decrease the free slots.
+
+        New sessions go first only while they have more than half of the owner's slots. A caller
+        whose used session is removed registers again. But if a flood of registrations removed each
+        new session before its first request, no such caller could continue.
         """
         while owner.slots + self._slots + 2 * slots > _MAX_SLOTS:
-            if len(owner.used) > keep and len(owner.new) <= _NEW_SESSIONS:
+            if len(owner.used) > keep and 2 * _SESSION_SLOTS * len(owner.new) <= owner.slots:
                 self._remove_oldest(owner.used)
             elif owner.new:
                 self._remove_oldest(owner.new)

@@ -96,7 +96,7 @@ def test_another_caller_cannot_read_confirm_use_or_keep_a_session() -> None:
 def test_a_flood_of_new_sessions_removes_no_used_session(
     monkeypatch: pytest.MonkeyPatch, flooder: bytes
 ) -> None:
-    limit(monkeypatch, max_slots=200, new_sessions=3)
+    limit(monkeypatch, max_slots=200)
     member = Member()
     used, new = member.open(ANN), member.open(ANN)
     member.call(ANN, used, 0)
@@ -109,11 +109,37 @@ def test_a_flood_of_new_sessions_removes_no_used_session(
 
 
 def test_concurrent_registrations_replace_old_sessions(monkeypatch: pytest.MonkeyPatch) -> None:
-    limit(monkeypatch, max_slots=200, new_sessions=3)
+    limit(monkeypatch, max_slots=200)
     member = Member()
     for _ in range(50):
         member.call(ANN, member.open(ANN), 0)
     assert [member.call(ANN, new, 0) for new in [member.open(ANN) for _ in "abc"]] == [51, 52, 53]
+
+
+def test_a_new_session_outlasts_thousands_of_registrations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a flood removes each new session of another program before its first request."""
+    limit(monkeypatch, max_slots=40_000)  # the owner has 20,000, and a new session takes 4
+    member = Member()
+    for _ in range(5000):
+        member.call(ANN, member.open(ANN), 0)
+    new = member.open(ANN)
+    for _ in range(2400):
+        member.open(ANN)
+    assert member.call(ANN, new, 0) == 5001
+
+
+def test_a_flood_of_new_sessions_leaves_half_of_the_slots_to_used_ones(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    limit(monkeypatch, max_slots=2000)  # the owner has 1,000, and a used session takes 5
+    member = Member()
+    used = []
+    for _ in range(200):
+        used.append(member.open(ANN))
+        member.call(ANN, used[-1], 0)
+    for _ in range(1000):
+        member.open(ANN)
+    assert [member.call(ANN, one, 0) for one in used[-98:]] == [*range(103, 201)]
 
 
 def test_large_results_replace_only_those_of_their_owner(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,7 +188,7 @@ def test_the_memory_stays_below_the_limits(
 def test_members_agree_despite_snapshots_and_other_results(
     monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
-    limit(monkeypatch, max_slots=70, new_sessions=2, max_pending=12)
+    limit(monkeypatch, max_slots=70, max_pending=12)
     limit(monkeypatch, max_session_bytes=3000, max_total_bytes=8000)
     rng, runs = random.Random(seed), Counter[tuple[bytes, int]]()
     plain, restarted, replaying = Member(), Member(), Member()

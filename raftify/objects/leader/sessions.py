@@ -185,15 +185,19 @@ class Sessions:
     def open(self, owner: bytes, origin: str) -> bytes | Refusal:
         """Create a session, and return its id. The id is a hash of `origin`, which must be unique.
 
-        An owner that has reached its limit loses one of its other sessions.
+        An owner that has reached its limit loses the oldest session of a sample. Sessions without a
+        request go first only if they are more than half of the sample. So a flood of registrations
+        removes neither all used sessions, nor each new session before its first request.
         """
         new_id = blake2b(origin.encode(), digest_size=8).digest()
         usage, totals = self._usage(owner), self._totals
         if usage.sessions + totals.sessions >= MAX_SESSIONS:
             if not (others := self._others(owner + new_id)):
                 return Refusal.TOO_MANY
-            # Prefer a session without a request: a caller that opens too many leaves most unused.
-            self._delete(*min(others, key=lambda item: (item[1].unused > 0, item[1].last_used)))
+            new = [item for item in others if not item[1].unused]
+            used = [item for item in others if item[1].unused]
+            candidates = new if len(new) > len(used) else used
+            self._delete(*min(candidates, key=lambda item: item[1].last_used))
         self._used[owner + new_id] = _Use(_Session(self._elapsed), 0)
         usage.sessions += 1
         totals.sessions += 1

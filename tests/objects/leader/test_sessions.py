@@ -172,6 +172,18 @@ def test_a_flood_of_new_sessions_removes_no_used_session(
     assert isinstance(leader.add(leader.open(), 0)[0], int)
 
 
+def test_new_sessions_outlast_further_registrations(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a flood removes each new session of another program before its first request."""
+    monkeypatch.setattr(sessions, "MAX_SESSIONS", 400)
+    leader = Leader()
+    for _ in range(200):
+        leader.add(leader.open(), 0)
+    new = []
+    for leader.elapsed in range(1, 51):
+        new.append(leader.open())
+    assert [leader.add(session, 0)[0] for session in new] == [*range(201, 251)]
+
+
 @pytest.mark.parametrize("padding", [0, 200, 1000])
 def test_the_results_of_one_caller_leave_space_for_others(
     monkeypatch: pytest.MonkeyPatch, padding: int

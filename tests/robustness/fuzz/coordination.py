@@ -110,7 +110,6 @@ def commands(random: Random) -> None:
     _MAX_SLOTS=32,
     MAX_SESSION_BYTES=2000,
     MAX_TOTAL_BYTES=4000,
-    _NEW_SESSIONS=1,
 )
 def session_table(random: Random) -> None:
     """At the limits, no header raises, no request runs twice, and a restored table stays equal."""
