@@ -168,7 +168,7 @@ class Config:
             increase it, also increase `max_grpc_message_bytes`, on all nodes and clients.
         max_pending_requests: maximum number of proposals, reads or peer messages that wait for
             processing. Further proposals and reads fail with Overloaded. Further messages of peers
-            are delayed.
+            are delayed. One caller of a `Service` gets half of this number.
         max_send_queue_bytes: maximum size of the messages that wait to be sent to one peer. At most
             one message for each 16 KiB of it can wait. Further messages are dropped, and Raft sends
             them again later. A single message can have this size, or `max_grpc_message_bytes` if

@@ -206,7 +206,7 @@ async def test_no_query_starts_while_the_state_is_wrong(cluster: SimulatedCluste
     assert await waiting == b"read"
 
 
-@simulated(1, machine=Journal, max_pending_requests=2, max_send_queue_bytes=1 << 20)
+@simulated(1, machine=Journal, max_pending_requests=4, max_send_queue_bytes=1 << 20)
 async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
     raft, service = node.raft, JournalService(node.raft)
@@ -224,6 +224,31 @@ async def test_pending_requests_have_limits_and_an_end(cluster: SimulatedCluster
     await node.stop()
     with pytest.raises(NodeStopped):
         await stopped
+
+
+@pytest.mark.parametrize(
+    ("flooder", "size"),
+    [("leader", 1), ("leader", 4096), ("leader", 8192), ("follower", 8192), ("client", 8192)],
+)
+@simulated(machine=Journal, max_pending_requests=64, max_send_queue_bytes=128 << 10)
+async def test_a_flood_of_requests_leaves_room_for_a_small_one_of_another_program(
+    cluster: SimulatedCluster, flooder: str, size: int
+) -> None:
+    leader, other = await cluster.leader(), await follower(cluster)
+    service = JournalService(leader.raft)
+    service.is_holding = True
+    async with cluster.client() as faulty, cluster.client() as healthy:
+        senders: dict[str, Any] = {"leader": leader.raft, "follower": other.raft, "client": faulty}
+        calls = [senders[flooder].request(bytes(size), timeout=5) for _ in range(70)]
+        flood = asyncio.gather(*calls, return_exceptions=True)
+        await asyncio.sleep(1)
+        assert 0 < len(service.held) < 70
+        answered = asyncio.create_task(healthy.request(b"small", timeout=2))
+        count = len(service.held)
+        await cluster.until(lambda: answered.done() or len(service.held) > count)
+        service.held[-1].set_result(b"done")
+        assert await answered == b"done"
+        await flood
 
 
 @pytest.mark.parametrize("start", [asyncio.create_task, lambda work: work])

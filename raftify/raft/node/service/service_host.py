@@ -26,9 +26,13 @@ stream is closed.
 
 Invariants:
 
-- A request is refused with Overloaded while `Config.max_pending_requests` requests or
-  `Config.max_send_queue_bytes` bytes are pending, and with ProposalTooLarge above
-  `Config.max_proposal_bytes`.
+- The pending requests have two limits: `Config.max_pending_requests` requests, and
+  `Config.max_send_queue_bytes` bytes. A request is refused with Overloaded unless its *share* uses
+  less of each limit than remains free. So one share gets about half.
+- This node's program and each `Caller` have one share for small requests, and one for large ones.
+  Many processes can be the same `Caller`. The large requests of one of them do not keep out the
+  small requests of the others, and the transport limits the number of its small ones.
+- A request above `Config.max_proposal_bytes` is refused with ProposalTooLarge.
 - At most `Config.max_client_calls` streams are open. A further stream replaces the one that has
   been idle the longest, or is refused if none is idle. While the unread messages of all idle
   streams exceed 16 MiB, the streams that have been idle the longest lose their message and are
@@ -44,7 +48,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -80,6 +84,16 @@ _UNREAD_BYTES: Final = 16 << 20
 #: Seconds until an exception of the same handler and class is logged again. Without this limit, a
 #: client could fill the log.
 _LOG_INTERVAL: Final = 10.0
+#: The bytes of the largest small request.
+_SMALL_BYTES: Final = 4096
+
+
+@dataclass(slots=True)
+class _Usage:
+    """The number of some pending requests, and their bytes."""
+
+    count: int = 0
+    size: int = 0
 
 
 @dataclass(slots=True, eq=False)
@@ -118,11 +132,13 @@ class ServiceHost:
         self._first_tick: float | None = None
         #: The call of `Service.stop`.
         self._stopping: asyncio.Task[None] | None = None
-        #: The future, the deadline and the size in bytes of each request, the oldest first. A
-        #: finished request is removed by a later request or tick, which saves a callback. Until
-        #: then, it counts for the limits.
-        self._requests: deque[tuple[asyncio.Future[bytes], float, int]] = deque()
+        #: The future, the deadline, the size in bytes and the share of each request, the oldest
+        #: first. A finished request is removed by a later request or tick, which saves a callback.
+        #: Until then, it counts for the limits.
+        self._requests: deque[tuple[asyncio.Future[bytes], float, int, _Usage]] = deque()
         self._request_bytes = 0
+        #: The shares, by their caller (None for this node's program) and by "is small".
+        self._shares = defaultdict[tuple[Caller | None, bool], _Usage](_Usage)
         #: The streams that wait for their client's next read, by id, the oldest first.
         self._idle: dict[str, _Stream] = {}
         #: The streams with a running call of `read_stream`.
@@ -148,12 +164,19 @@ class ServiceHost:
         elif self._is_starting and now - self._first_tick >= _START_SECONDS:
             self._is_starting = False
             self._state.notify()
-        for future, deadline, _ in self._requests:
+        requests = self._requests
+        self._requests = deque()
+        for request in requests:
+            future, deadline, size, share = request
             if deadline <= now and not future.done():
                 late = "the leader did not answer the request before its deadline"
                 future.set_exception(DeadlineExceeded(f"{late}; it may still take effect"))
-        self._requests = deque(request for request in self._requests if not request[0].done())
-        self._request_bytes = sum(size for _, _, size in self._requests)
+            if future.done():
+                self._release(size, share)
+            else:
+                self._requests.append(request)
+        for key in [key for key, share in self._shares.items() if not share.count]:
+            del self._shares[key]
         for name in [n for n, s in self._idle.items() if now - s.last_read > _IDLE_SECONDS]:
             _close(self._idle.pop(name))
 
@@ -185,7 +208,7 @@ class ServiceHost:
     def close(self) -> None:
         """Fail the pending requests, and close the streams: the node stops."""
         while self._requests:
-            future, _, _ = self._requests.popleft()
+            future, *_ = self._requests.popleft()
             if not future.done():
                 future.set_exception(self._state.stopped_error())
         for stream in (*self._idle.values(), *self._reading):
@@ -229,17 +252,27 @@ class ServiceHost:
         """See `NodeApi.request`."""
         loop = self._state.loop or asyncio.get_running_loop()
         deadline = loop.time() + timeout
+        size = len(data)
+        share = self._shares[caller, size <= _SMALL_BYTES]
         try:
-            future = self._admit(len(data))(data, caller or self.own_program, deadline)
+            future = self._admit(size, share)(data, caller or self.own_program, deadline)
             if not isinstance(future, asyncio.Future) or isinstance(future, asyncio.Task):
                 future = self._future_of(future)
         except Exception as error:  # noqa: BLE001 - passed to the caller
             future = loop.create_future()
             future.set_exception(self._failure("request", OutcomeUnknown, error))
         else:
-            self._requests.append((future, deadline, len(data)))
-            self._request_bytes += len(data)
+            self._requests.append((future, deadline, size, share))
+            self._request_bytes += size
+            share.count += 1
+            share.size += size
         return future
+
+    def _release(self, size: int, share: _Usage) -> None:
+        """Stop counting a request of `size` bytes that was removed from `_requests`."""
+        self._request_bytes -= size
+        share.count -= 1
+        share.size -= size
 
     def _future_of(self, work: Awaitable[bytes]) -> asyncio.Future[bytes]:
         """Return a plain future with the outcome of `work`. The end of the future cancels `work`.
@@ -264,7 +297,7 @@ class ServiceHost:
         future.add_done_callback(lambda _: task.cancel())
         return future
 
-    def _admit(self, size: int) -> StartRequest:
+    def _admit(self, size: int, share: _Usage) -> StartRequest:
         """Return the handler for a request of `size` bytes, or raise the reason to refuse it."""
         config = self._config
         requests = self._requests
@@ -278,14 +311,16 @@ class ServiceHost:
         if self._service is None or self._service.request is None:
             raise self._no_handler("request")
         while requests and requests[0][0].done():
-            self._request_bytes -= requests.popleft()[2]
+            _, _, finished_size, finished_share = requests.popleft()
+            self._release(finished_size, finished_share)
         if (
-            len(requests) >= config.max_pending_requests
-            or self._request_bytes >= config.max_send_queue_bytes
+            share.count >= config.max_pending_requests - len(requests)
+            or share.size >= config.max_send_queue_bytes - self._request_bytes
         ):
             raise Overloaded(
-                f"{len(requests)} requests with {self._request_bytes} bytes are pending already; "
-                "retry more slowly"
+                f"{len(requests)} requests with {self._request_bytes} bytes are pending already, "
+                f"and {share.count} with {share.size} bytes are in the share of this one; retry "
+                "more slowly"
             )
         return self._service.request
 
