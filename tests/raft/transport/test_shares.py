@@ -144,8 +144,9 @@ async def test_an_urgent_proposal_passes_the_waiting_ones(
     )
     waiting = [remote.propose(b"", timeout=2 * PATIENCE) for _ in range(5000)]
     await until(lambda: len(pending) >= propose_server.MAX_PENDING)
-    for _ in range(3):
-        assert await remote.propose(RENEWAL, timeout=PATIENCE) == b"renewed"
+    for count in (1, 1, 100):
+        renewals = [remote.propose(RENEWAL, timeout=PATIENCE) for _ in range(count)]
+        assert await asyncio.gather(*renewals) == [b"renewed"] * count
     assert len(pending) == propose_server.MAX_PENDING
     await remote.close()
     await asyncio.gather(*waiting, return_exceptions=True)

@@ -114,6 +114,8 @@ class ProposalStream:
     _LOST: type[RaftifyError] = OutcomeUnknown
     #: The bytes of proposals in one message. A larger proposal is sent alone.
     _BATCH_BYTES = 1 << 20
+    #: The number of proposals in one message. By default, only their bytes limit it.
+    _BATCH_ITEMS = 1 << 20
     #: The metadata that distinguishes this kind of stream.
     _MARK: Metadata = ()
 
@@ -304,7 +306,8 @@ class ProposalStream:
         add = batch.items.add
         now = self._loop.time()
         id_before = self._last_id
-        while unsent:
+        highest_id = id_before + self._BATCH_ITEMS
+        while unsent and self._last_id < highest_id:
             data, deadline, future, fields = proposal = unsent[0]
             size = len(data)
             if size > room and self._last_id > id_before:
@@ -418,7 +421,9 @@ class ProposalStream:
 class UrgentStream(ProposalStream):
     """Sends urgent entries. A node accepts such small batches also from a caller without room."""
 
+    # These are the limits of `_is_small` in `incoming/propose_server.py`.
     _BATCH_BYTES = 16 << 10
+    _BATCH_ITEMS = 16
     _MARK = (URGENT,)
 
 
