@@ -9,7 +9,7 @@ temporary name. It syncs and verifies that file, and only then renames it. With 
 `--keep`, the path is a directory with a *series* of backups, whose names have the cluster's UID and
 the time. `--every` is a schedule: it repeats the backup until SIGTERM, also after failures.
 `--keep` deletes the oldest backups of the series. The path `-` is standard output. A backup can
-also go to a named pipe or a device.
+also go to a named pipe, a device, or an open descriptor such as /dev/fd/3.
 
 Example: `shop.backup` ends at index 900. All disks are lost, and the nodes create an empty cluster
 by mistake. The next backup ends at index 3 and has another UID. The command refuses to replace
@@ -25,6 +25,7 @@ Invariants:
   pipe gets no byte before the verification.
 - A file is replaced only if it is empty or a backup. That backup must belong to the same cluster,
   and must not end at a higher index than the new one. The UID here is `BackupHeader.random_uid`.
+  A symbolic link is never replaced.
 - A backup with `--stale` can lack acknowledged writes, so it replaces and deletes no backup.
 - `--keep` deletes only complete backups that have a generated name with the same UID, and never the
   backup that was just saved.
@@ -235,8 +236,19 @@ def _is_standard_output(path: Path) -> bool:
 
 
 def _is_stream(path: Path) -> bool:
-    """Return True for a pipe, such as `>(gzip > file)` of a shell, or a device like /dev/null."""
-    return path.is_fifo() or path.is_char_device()
+    """Return True for a path that cannot be replaced by a rename, and is opened instead.
+
+    That is a pipe, such as `>(gzip > file)` of a shell, a device like /dev/null, or the descriptor
+    of a file, such as /dev/fd/3.
+    """
+    is_descriptor = path.is_file() and path.parent.resolve() == Path("/dev/fd").resolve()
+    return is_descriptor or path.is_fifo() or path.is_char_device()
+
+
+def _check_stream(path: Path) -> None:
+    """Raise ConfigError for the descriptor of a file with data, which the backup would replace."""
+    if path.is_file() and path.stat().st_size:
+        raise ConfigError(f"the file of {path} is not empty: pass its name, or use another file")
 
 
 def _check_directory(path: Path) -> None:
@@ -252,6 +264,11 @@ def _check_file(path: Path, *, stale: bool) -> None:
     """Raise ConfigError if no backup may replace the file `path`."""
     if path.is_dir():
         raise ConfigError(f"{path} is a directory: add a file name, or use --keep N")
+    if path.is_symlink():
+        # A rename would replace the link. Following it would let its creator choose the file.
+        raise ConfigError(
+            f"{path} is a symbolic link to {path.readlink()}: pass the path of the file itself"
+        )
     if not path.exists() or (path.is_file() and not path.lstat().st_size):
         return
     if not find_header(path):
@@ -338,7 +355,7 @@ async def _save(arguments: argparse.Namespace) -> None:
 
 
 async def _save_to_stream(arguments: argparse.Namespace) -> None:
-    """Write one backup to standard output, a pipe or a device, and its summary to standard error.
+    """Write one backup to standard output or another stream, and its summary to standard error.
 
     The backup first goes to a temporary file. A download can fail or begin again, and bytes in a
     pipe cannot be taken back.
@@ -350,6 +367,8 @@ async def _save_to_stream(arguments: argparse.Namespace) -> None:
         raise ConfigError(f"--every and --keep need a directory, not {name}")
     if is_standard_output and sys.stdout.isatty():
         raise ConfigError("standard output is a terminal: redirect it, or pass a file name")
+    if not is_standard_output:
+        _check_stream(path)
     with ProgressReport() as progress, ExitStack() as files:
         with ExitStack() as temporary:
             partial, file = temporary.enter_context(_partial_file(Path(tempfile.gettempdir())))

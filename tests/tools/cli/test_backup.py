@@ -403,6 +403,30 @@ def test_a_backup_can_go_to_a_pipe(tmp_path: Path, is_named: bool) -> None:
         assert pipe.read() == sample()
 
 
+def test_a_backup_can_go_to_the_descriptor_of_an_empty_file(
+    tmp_path: Path, capsys: Capture
+) -> None:
+    with (tmp_path / "output").open("w+b") as output:
+        path = f"/dev/fd/{output.fileno()}"
+        assert backup([GOOD], path) == 0
+        assert backup([GOOD], path) == 2
+        assert "is not empty" in capsys.readouterr().err
+        assert output.read() == sample()
+
+
+@pytest.mark.parametrize("content", [None, b"", sample()], ids=["missing", "empty", "backup"])
+def test_a_backup_does_not_replace_a_link(
+    tmp_path: Path, capsys: Capture, content: bytes | None
+) -> None:
+    target = tmp_path / "target"
+    if content is not None:
+        target.write_bytes(content)
+    (link := tmp_path / "link").symlink_to(target)
+    assert backup([GOOD], link) == 2
+    assert f"is a symbolic link to {target}" in capsys.readouterr().err
+    assert link.is_symlink()
+
+
 def test_a_link_to_standard_output_is_not_replaced(tmp_path: Path) -> None:
     with (tmp_path / "output").open("w") as output, patch("sys.stdout", output):
         (link := tmp_path / "stdout").symlink_to(output.name)
