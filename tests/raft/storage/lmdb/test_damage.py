@@ -83,8 +83,7 @@ def test_corrupted_snapshot_file_is_detected(tmp_path: Path, corruption: str) ->
     if corruption == "gone":
         file.unlink()
     with LogReader.open(tmp_path) as reader:
-        [damage] = reader.verify()
-        assert file.name in str(damage)
+        assert [file.name in str(damage) for damage in reader.verify()] == [True]
     with pytest.raises(StorageCorrupted, match=file.name):
         read_log(tmp_path)
     if corruption == "flip":
