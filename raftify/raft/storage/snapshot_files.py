@@ -149,7 +149,8 @@ class SnapshotFiles:
         method on the thread that calls `set_latest`.
         """
         with contextlib.suppress(OSError, StorageError):  # the next snapshot reports it
-            self.directory.make()
+            if not self.directory.path.exists():  # `make` syncs also if the directory exists
+                self.directory.make()
         try:
             if self._latest.file_id:
                 self._check_size(self._latest)

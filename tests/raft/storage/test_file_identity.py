@@ -60,6 +60,16 @@ def test_unchanged_directory_passes(check: Callable[[], None], tmp_path: Path) -
     check()
 
 
+def test_the_check_syncs_nothing(
+    check: Callable[[], None], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It runs every 2 s on the storage thread, so each sync would delay the writes to the log."""
+    syncs: list[Path] = []
+    monkeypatch.setattr("raftify.raft.storage.backend.sync_directory", syncs.append)
+    check()
+    assert syncs == []
+
+
 def test_check_works_in_another_working_directory(
     create: Callable[[Path], StableStorage], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
