@@ -136,7 +136,7 @@ class ThreadWorker:
     def __init__(self, name: str, *, computes: bool = True) -> None:
         check_native_threads()
         self._calls: SimpleQueue[_Call | None] = SimpleQueue()
-        self._thread = Thread(target=_run_calls, args=(self._calls,), name=name, daemon=True)
+        self._thread = self._new_thread(name)
         self._is_closed = False
         #: The timer for the next attempt, while the thread cannot start.
         self._next_start: asyncio.TimerHandle | None = None
@@ -162,6 +162,9 @@ class ThreadWorker:
         self._calls.put((future, partial(call, *args, **kwargs), share))
         return future
 
+    def _new_thread(self, name: str) -> Thread:
+        return Thread(target=_run_calls, args=(self._calls,), name=name, daemon=True)
+
     def _start(self) -> None:
         """Start the thread, or try again later. A short lack of threads must not stop a node."""
         try:
@@ -175,6 +178,8 @@ class ThreadWorker:
                     "that of the service or container) or for address space (`ulimit -v`)",
                     self._thread.name, error,
                 )  # fmt: skip
+            # Since Python 3.13, a `Thread` allows only one attempt.
+            self._thread = self._new_thread(self._thread.name)
             self._next_start = asyncio.get_running_loop().call_later(_START_INTERVAL, self._start)
         else:
             self._next_start = None

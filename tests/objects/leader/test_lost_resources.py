@@ -71,13 +71,19 @@ async def test_a_member_without_free_threads_continues_when_it_has_some(
     async with single(Hazards, tmp_path, subprocess=False) as node:
         await node.call(Hazards.add)
         with monkeypatch.context() as patch:
-            patch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError("no thread")))
+            patch.setattr(threading.Thread, "start", fail_to_start)
             # Two reads that overlap, and the first snapshot, need new threads.
             reads = asyncio.gather(*(node.read(slow_count) for _ in range(2)))
             snapshot = asyncio.create_task(node.raft.make_snapshot())
             await until(lambda: snapshot.done() or caplog.text.count("ulimit -u") >= 2, 20)
-        assert await reads == [1, 1]
+        assert await asyncio.wait_for(reads, 20) == [1, 1]
         await snapshot
+
+
+def fail_to_start(thread: threading.Thread) -> None:
+    """Since Python 3.13, a `Thread` whose start has failed cannot be started again."""
+    vars(thread)["start"] = Mock(side_effect=RuntimeError("thread already started"))
+    raise RuntimeError("can't start new thread")
 
 
 def slow_count(state: Hazards) -> int:
