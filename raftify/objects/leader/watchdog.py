@@ -114,7 +114,7 @@ class Watchdog:
         self._idle_seconds = 0.0 if has_jobs else self._idle_seconds + _INTERVAL
         if self._idle_seconds >= _FORGET_SECONDS:
             self._reset()
-        if not self._is_running and not self._cause:
+        if not (self._is_running or self._cause or self._has_problem):
             return
         if has_jobs and self._runner.position() == IDLE:
             self._stalled_seconds += _INTERVAL

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from raftify.errors import StorageError
+from raftify.objects.leader.executor import IDLE, Request
+from raftify.objects.leader.watchdog import Watchdog
 from raftify.raft.wire.problem import ProblemKind
 from tests.objects.leader.ledger import Ledger, roles_with_sessions
 from tests.support.states import Members, SimulatedRunner, replicated
@@ -68,3 +72,18 @@ async def test_the_leadership_stays_if_no_member_can_execute_commands(
     assert await call == 1
     await asyncio.sleep(1.5)  # the node looks for problems once a second
     assert not problem_of(leader)
+
+
+@replicated(Ledger, proposal_timeout=20)
+async def test_the_problem_ends_after_a_late_job_whose_command_is_blamed(members: Members) -> None:
+    """The member has lost its role by then, so it gets no job that could succeed."""
+    _, node, _ = await roles_with_sessions(members)
+    watchdog = Watchdog(node.machine, Mock(position=lambda: IDLE), logging.getLogger("test"))
+    job = asyncio.get_running_loop().create_future()
+    request = Request(b"", 0, 0)
+    watchdog.watch(job, [request])
+    await members.cluster.until(lambda: not node.machine.can_lead)
+    request.failure = "it has exceeded its time limit"
+    job.cancel()
+    await asyncio.sleep(40)  # virtual time
+    assert node.machine.can_lead
