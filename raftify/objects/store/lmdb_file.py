@@ -29,7 +29,8 @@ Invariants:
   written. So a snapshot has no wrong record. Other reads can miss a record that a damaged page
   hides, or get an old one, until the next such scan (decision 36).
 - Damage is reported to `on_damage`, and raises StorageCorrupted. A failed background sync is also
-  reported as damage. This module repairs nothing: the node builds the records again.
+  reported as damage, and so is an I/O error of a write to a disk that has space. This module
+  repairs nothing: the node builds the records again.
 - Each other failed write raises StorageFull and changes nothing, so it can be repeated.
 - A full memory map grows (`lmdb_map.py`). If readers are open, the write fails until they have
   ended, and no new reader can begin meanwhile.
@@ -38,6 +39,7 @@ Invariants:
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
@@ -51,7 +53,7 @@ import lmdb
 
 from raftify.concurrency.files import LOCK_SUFFIX, LmdbLocks, OpenFiles, limit_advice
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.objects.store.lmdb_map import open_environment, possible_growth
+from raftify.objects.store.lmdb_map import can_grow, open_environment, possible_growth
 from raftify.objects.store.records import CLOSED, END, FRAMEWORK, Changes, FileId, StoreReader
 
 if TYPE_CHECKING:
@@ -197,15 +199,25 @@ class LmdbRecords:
             raise self.damaged(f"its memory map is lost: {error}") from error
 
     def _with_room(self, write: Callable[[T], None], data: T) -> None:
-        """Call `write`. Repeat it with a larger memory map while the map is full."""
+        """Call `write`. Repeat it with a larger memory map while the map is full.
+
+        LMDB reports each partial write as an I/O error. Its cause can be a full disk, but also a
+        damaged page or a bad sector. So this error is damage if the file can still grow.
+        """
+        had_space = False
         while True:
             try:
                 return write(data)
             except lmdb.MapFullError:
+                self._wait_for_sync()  # a sync fails while LMDB replaces the map
                 with self._lock:
                     self._enlarge_map(StorageFull)
             except lmdb.Error as error:
-                raise self.translate(error, "write to", StorageFull) from error
+                if getattr(error, "code", 0) != errno.EIO or not can_grow(self.path):
+                    raise self.translate(error, "write to", StorageFull) from error
+                if had_space:
+                    raise self.damaged(f"{error}, although the disk has space") from error
+                had_space = True  # another program may have freed it just now, so try once more
 
     def write(self, *changes: Changes) -> None:
         """Apply `changes` in their order, in one transaction.
@@ -288,6 +300,10 @@ class LmdbRecords:
                 thread.start()
                 self._syncing = thread
 
+    def _wait_for_sync(self) -> None:
+        if self._syncing is not None:
+            self._syncing.join()
+
     def _sync_or_report(self) -> None:
         try:
             self.sync()
@@ -320,8 +336,7 @@ class LmdbRecords:
 
     def close(self) -> None:
         """Close all readers and the file."""
-        if self._syncing is not None:
-            self._syncing.join()
+        self._wait_for_sync()
         with self._lock:
             for reader in [*self._readers]:
                 reader.close()
@@ -339,11 +354,7 @@ class LmdbRecords:
     def translate(
         self, error: Exception, action: str, kind: type[StorageError] = StorageError
     ) -> StorageError:
-        """Return the error for a failed call. `kind` is its class if the file is not damaged.
-
-        LMDB reports a partial write to a full disk as an I/O error. So any failed write counts as
-        StorageFull, and is repeated.
-        """
+        """Return the error for a failed call. `kind` is its class if the file is not damaged."""
         # Only the writer enlarges the file, so the file cannot be larger than the writer's map.
         is_too_large = isinstance(error, lmdb.MapResizedError) and not self._is_readonly
         is_bad_page = kind is StorageFull and isinstance(error, _DAMAGE_IN_WRITES)

@@ -1,4 +1,4 @@
-"""Opens the LMDB file of the records, and chooses the size of its memory map.
+"""Opens the LMDB file of the records, and finds out how far its memory map and its file can grow.
 
 LMDB maps its whole file, and the file cannot be larger than the map. The map can grow only while
 the process has no open reader, so growth interrupts reads. Address space costs nothing, so the map
@@ -21,9 +21,11 @@ Invariants:
 from __future__ import annotations
 
 import mmap
+import os
 import shutil
 import sys
 from pathlib import Path
+from tempfile import TemporaryFile
 from typing import Final
 
 import lmdb
@@ -40,6 +42,8 @@ _MIN_BYTES: Final = 16 << 20
 _MAX_FIRST_BYTES: Final = min(64 << 30 if sys.platform == "win32" else 8 << 40, sys.maxsize // 2)
 #: A new map takes the free address space divided by this number.
 _FIRST_DIVISOR: Final = 16
+#: The bytes that `can_grow` writes. A full disk can still accept a few blocks.
+_PROBE_BYTES: Final = 4 << 20
 
 
 def open_environment(path: Path, *, readonly: bool) -> lmdb.Environment:
@@ -71,6 +75,25 @@ def open_environment(path: Path, *, readonly: bool) -> lmdb.Environment:
 def possible_growth(map_bytes: int) -> int:
     """Return the bytes to add to a full map, or 0 without address space. Raises OSError."""
     return _round_down(min(max(map_bytes, _MIN_BYTES), _free_address_space() // 2))
+
+
+def can_grow(path: Path) -> bool:
+    """Return True if the disk, the user's quota and `ulimit -f` allow a longer file at `path`.
+
+    The free space of the disk does not show the last two. So this function writes to a sparse
+    temporary file, at the position where `path` ends.
+    """
+    if sys.platform == "win32":  # the temporary file would not be sparse
+        return False
+    try:
+        with TemporaryFile(dir=path.parent) as file:
+            file.seek(path.stat().st_size)
+            file.write(os.urandom(_PROBE_BYTES))  # a file system can compress other data
+            file.flush()
+            os.fsync(file.fileno())
+    except OSError:
+        return False
+    return True
 
 
 def _round_down(size: int) -> int:

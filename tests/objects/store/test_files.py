@@ -8,6 +8,7 @@ import resource
 import shutil
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -195,6 +196,30 @@ def test_a_full_map_waits_for_the_open_readers_and_refuses_new_ones(small_map: R
     assert contents(reader) == {b"a": b"1"}
     grow(small_map, 5)
     assert len(contents(small_map.reader())) == small_map.head.revision
+
+
+def test_a_map_does_not_grow_during_a_sync(
+    small_map: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """LMDB fails a sync while it has no map, and a failed sync counts as damage."""
+    may_end = threading.Event()
+    map_sizes = []
+    join = threading.Thread.join
+
+    def sync(records: LmdbRecords) -> None:
+        may_end.wait()
+        map_sizes.append(records._environment.info()["map_size"])
+
+    def end_and_join(thread: threading.Thread) -> None:
+        may_end.set()
+        join(thread)
+
+    monkeypatch.setattr("raftify.objects.store.lmdb_file._UNSYNCED_BYTES", 1 << 20)
+    monkeypatch.setattr(LmdbRecords, "sync", sync)
+    monkeypatch.setattr(threading.Thread, "join", end_and_join)
+    grow(small_map, 20)
+    may_end.set()
+    assert map_sizes[:1] == [16 << 20]
 
 
 READ_WITH_A_SMALL_MAP = """

@@ -394,6 +394,14 @@ def test_a_damaged_list_of_free_pages_is_no_lack_of_space(on_disk: Replica) -> N
         apply(on_disk, numbered(400))
 
 
+def test_a_page_that_lmdb_cannot_write_is_no_lack_of_space(on_disk: Replica) -> None:
+    apply(on_disk, numbered(9))
+    # Byte 10 of a page has its flags. With this one, LMDB tries to write the page and far more.
+    flip_at(file_of(on_disk), Layout(file_of(on_disk)).meta("root") * PAGESIZE + 10, bit=2)
+    with pytest.raises(StorageCorrupted, match="although the disk has space"):
+        apply(on_disk, numbered(9, b"w"))
+
+
 def test_no_read_or_write_continues_with_an_earlier_state(on_disk: Replica) -> None:
     for value in (b"old", b"new"):
         apply(on_disk, numbered(200, value))
