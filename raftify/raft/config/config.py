@@ -109,7 +109,8 @@ class Config:
         request_timeout: time limit of a connection attempt, and of short calls such as status
             requests.
         shutdown_timeout: maximum time that `quit` waits for each of these: running tasks, pending
-            disk writes, `Service.stop`, the snapshot of the stop, and the threads.
+            disk writes, `Service.stop`, the snapshot of the stop, and the threads. Closing a
+            `PersistentStateMachine` gets one more second for each 50 MB of its state.
         disk_stall_timeout: a disk counts as hanging if a write takes longer than this. A leader
             with a hanging disk transfers its leadership without the usual waiting time (hold-down),
             even to a slow voter. A follower with a hanging disk stops responding to heartbeats, and

@@ -84,7 +84,7 @@ def problems(raft: Raft) -> str:
 
 
 @simulated(0)
-async def test_a_clean_restart_reads_neither_the_snapshot_nor_the_log(
+async def test_a_clean_restart_restores_no_snapshot_and_reads_no_log(
     cluster: Cluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     members = Members(cluster, tmp_path)
@@ -100,8 +100,8 @@ async def test_a_clean_restart_reads_neither_the_snapshot_nor_the_log(
     starting = asyncio.create_task(members.start(node))
     await asyncio.sleep(0)
     with monkeypatch.context() as patch:
-        for method in ("open_snapshot", "entries"):
-            patch.setattr(node.runtime.storage, method, None)
+        patch.setattr(node.runtime.storage, "entries", None)
+        patch.setattr(Replica, "read_snapshot", None)
         assert await starting
         await cluster.converge()
     assert node.machine.entry_elapsed == elapsed > 0
@@ -121,6 +121,26 @@ async def test_a_stop_under_load_is_clean(cluster: Cluster, tmp_path: Path) -> N
     assert await members.start(node)
     await members.put(b"a")
     await members.check()
+
+
+@pytest.mark.parametrize(("size_bytes", "waits"), [(1000, False), (10**10, True)])
+@simulated(0, shutdown_timeout=1)
+async def test_the_stop_waits_longer_for_large_records(
+    cluster: Cluster, tmp_path: Path, size_bytes: int, waits: bool
+) -> None:
+    members = Members(cluster, tmp_path)
+    [node] = await members.create(1)
+    await members.put(b"a")
+    node.machine.size_bytes = size_bytes
+    thread: Any = node.runtime.context.executors.machine
+    thread._latency.stalled = True
+    stopping = asyncio.create_task(node.stop())
+    await asyncio.sleep(60)  # virtual time
+    assert stopping.done() != waits
+    node.unstall()
+    await stopping
+    if waits:
+        assert await members.start(node)
 
 
 @simulated(0)
@@ -291,6 +311,26 @@ async def test_a_member_stops_if_its_records_and_its_snapshot_are_damaged(
             node = cluster.restart(node)
         with pytest.raises(StorageCorrupted, match=r"snapshot file .* with an empty"):
             await node.task
+
+
+@pytest.mark.real
+async def test_a_member_that_resumes_replaces_a_damaged_snapshot(tmp_path: Path) -> None:
+    """Otherwise it would find the damage only when it needs the snapshot, after a crash."""
+    make: Any = partial(Replica, tmp_path)
+    async with LocalCluster(tmp_path, make) as cluster:
+        node = await cluster.bootstrap()
+        await write(cast("Raft[Replica]", node.raft), Changes({b"a": b"the value"}))
+        await node.raft.make_snapshot()
+        await cluster.stop(node)
+        [snapshot] = node.log_dir.glob("snapshots/*.snapshot")
+        flip_bit(snapshot, b"the value")
+        node = cluster.restart(node)
+        await until(lambda: not snapshot.exists(), 20)
+        await cluster.stop(node)
+        shutil.rmtree(tmp_path / "records")
+        replica = cast("Replica", cluster.restart(node).machine)
+        await cluster.wait_until_applied()
+        assert contents(replica.reader()) == {b"a": b"the value"}
 
 
 # -- damage ---------------------------------------------------------------------------------

@@ -25,7 +25,8 @@ Invariants:
   the middle of a change (`StateCondition.may_checkpoint`). Why the node stops does not matter.
 - Files without a matching checkpoint are not used. The state machine is reset instead, and also if
   it raises StorageCorrupted while it opens them.
-- An error or a timeout in `close` is only logged, because the log still has all data.
+- An error or a timeout in `close` is only logged, because the log still has all data. The timeout
+  grows with the size of the state.
 """
 
 from __future__ import annotations
@@ -46,6 +47,9 @@ from raftify.raft.state_machine import PersistentStateMachine
 
 #: The fields of `Checkpoint`.
 _CHECKPOINT: Final = Struct("<16sQQQQ")
+#: `close` may sync and read the whole state before it stores a checkpoint. So it gets additional
+#: time for that, at the rate of a slow disk. A rebuild at the next start would take far longer.
+_CLOSE_BYTES_PER_SECOND: Final = 50_000_000
 
 
 class Checkpoint(NamedTuple):
@@ -197,8 +201,11 @@ class PersistentState:
                 term = self._storage.term(state.applied)
                 checkpoint = self._owner(), state.applied, term, state.membership.index, log_bytes
                 data = _CHECKPOINT.pack(*checkpoint) + runner.sessions.encode()
+        timeout = self._context.config.shutdown_timeout
+        if data is not None:
+            timeout += machine.size_bytes / _CLOSE_BYTES_PER_SECOND
         try:
-            async with asyncio.timeout(self._context.config.shutdown_timeout):
+            async with asyncio.timeout(timeout):
                 await asyncio.shield(self._context.executors.machine.run(machine.close, data))
         except TimeoutError:
             self._context.logger.warning(

@@ -8,7 +8,9 @@ section 7). One task takes a snapshot when there is one of these reasons:
   outgrown the state, because a snapshot copies the whole state.
 - The storage quota needs space, a snapshot would free most of the log, and at least one of those
   limits is enabled.
-- A caller or a follower needs a newer snapshot, or the file of the latest one is corrupted.
+- A caller or a follower needs a newer snapshot, or the file of the latest one is corrupted. If a
+  `PersistentStateMachine` has resumed, the task first reads that file, because the start has not.
+  Otherwise the node would find the damage only when it needs the snapshot, after a crash.
 
 Example: the latest snapshot is at index 100, and entry 200 makes the next one due. If the snapshot
 may be long, the task waits until no other member takes one (`SnapshotTurns`). The state machine
@@ -73,6 +75,8 @@ from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
 _RETRY_SECONDS: Final = 10.0
 #: Maximum size of the entries that are read and archived together.
 _ARCHIVE_BATCH_BYTES: Final = 16 << 20
+#: The size of the parts in which `verify` reads a file.
+_READ_BYTES: Final = 4 << 20
 #: Replaying any entry takes about as long as restoring this many bytes of a persistent state.
 _ENTRY_COST_BYTES: Final = 4096
 
@@ -112,6 +116,8 @@ class SnapshotManager:
         self._required_index = 0
         #: The last snapshot whose file could not be read.
         self._corrupted: Snapshot | None = None
+        #: The start has not read the latest snapshot, because the state machine had its own files.
+        self._has_resumed = False
         self._sizes = AppliedSizes(context.config.snapshot_keep_bytes)
         #: The value of `applied_bytes` when the latest saved snapshot began.
         self._bytes_before_snapshot = 0
@@ -172,6 +178,28 @@ class SnapshotManager:
             )  # fmt: skip
             self._wake.set()
 
+    async def verify(self, snapshot: Snapshot) -> bool:
+        """Read the file of `snapshot`. If that fails, call `replace_corrupted` and return False.
+
+        Each part is a separate call of the snapshot thread, so a stop or a digest does not wait for
+        the whole file.
+        """
+        writer = self._writer
+        files = contextlib.ExitStack()
+        try:
+            file = await writer.run(
+                lambda: files.enter_context(self._storage.open_snapshot(snapshot))
+            )
+            while await writer.run(file.read, _READ_BYTES):
+                pass
+        except StorageError as error:
+            self.replace_corrupted(snapshot, error)
+            return False
+        finally:
+            # The thread can still read, or would skip a call that is cancelled before it has begun.
+            await asyncio.shield(writer.run(files.close))
+        return True
+
     def on_applied(self, entries: Sequence[Entry]) -> None:
         """Count the size of `entries`, which were applied, and check whether a snapshot is due."""
         self._sizes.add(entries[-1].index, sum([len(entry.data) for entry in entries]))
@@ -180,6 +208,7 @@ class SnapshotManager:
     def on_resumed(self, index: int, log_bytes: int) -> None:
         """Record that the entries up to `index` were applied before the start; see `log_bytes`."""
         self._sizes.add(index, log_bytes)
+        self._has_resumed = True
 
     @property
     def applied_bytes(self) -> int:
@@ -263,6 +292,8 @@ class SnapshotManager:
             StorageCorrupted: the log is damaged.
         """
         self._last_snapshot_time = asyncio.get_running_loop().time()
+        if self._has_resumed:
+            await self.verify(self._storage.latest_snapshot())
         while True:
             await self._wake.wait()
             self._wake.clear()

@@ -58,7 +58,6 @@ from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.storage.restart_files import STOP_SUFFIX, RestartFiles
 from raftify.raft.wire.records import SnapshotSink
 
-_READ_BYTES: Final = 1 << 20
 _WRONG_STATE: Final = "its state is wrong or damaged"
 
 
@@ -198,20 +197,9 @@ class StopSnapshot:
         This process has started from the stop snapshot, so it has never read `latest`. If that is
         damaged, the stop snapshot is the only state on this disk, and a new one may not fit.
         """
-
-        def read() -> None:
-            with self._storage.open_snapshot(latest) as file:
-                while file.read(_READ_BYTES):
-                    pass
-
-        writer = self._context.executors.writer
-        try:
-            await writer.run(read)
-        except StorageError as error:
-            self._snapshots.replace_corrupted(latest, error)
-        else:
+        if await self._snapshots.verify(latest):
             self._index = 0
-            await writer.run(self._remove, files)
+            await self._context.executors.writer.run(self._remove, files)
 
     def _remove(self, files: RestartFiles) -> None:
         try:
