@@ -344,6 +344,7 @@ class RaftServiceClient(MembershipChanges):
         Raises:
             RaftifyError: a member did not answer. The other members were checked, too.
         """
+        question = payload(query, "a query")
         endpoints = self._endpoints
         endpoints.enter()
         # A stream that has failed a check stays open while its iteration pauses. It must not fail
@@ -353,7 +354,7 @@ class RaftServiceClient(MembershipChanges):
         async def check(address: str) -> RaftifyError | None:
             try:
                 await endpoints.node(address).query(
-                    query, timeout=self._attempt_timeout, local=True
+                    question, timeout=self._attempt_timeout, local=True
                 )
             except Overloaded as error:  # this says nothing about the member's state
                 return error

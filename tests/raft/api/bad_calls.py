@@ -140,6 +140,7 @@ CLIENT: Final[Table] = {
     "addresses": {},
     "request": {"data": "payload", "timeout": "timeout"},
     "stream": {"data": "stream"},
+    "check_streams": {"query": "stream"},
     **_MEMBERSHIP,
     "request_id": {"raft_addr": "address", "identity": "identity", "timeout": "timeout"},
     "get_peers": _TIMED,
