@@ -171,6 +171,53 @@ async def test_a_stuck_follower_does_not_stop_the_only_other_member(members: Mem
     assert not differences(members)
 
 
+@replicated(Bank, state_check_interval=0)
+async def test_a_loaded_state_that_was_compared_does_not_wait_for_a_stuck_voter(
+    members: Members,
+) -> None:
+    first, loaded, third = await members.roles()
+    await deposit(members, first)
+    await members.cluster.converge()
+    await loaded.raft.make_snapshot()
+    await members.restart(loaded)
+    await first.raft.transfer_leader(third.id)
+    await asyncio.sleep(2)  # virtual time, for the comparison of the new leader
+    first.raft.runtime_config.elect = False
+    first.stall(disk=False)
+    third.crash()
+    assert await deposit(members, loaded) == 2
+    first.unstall()
+
+
+@pytest.mark.parametrize("load", ["restart", "rebuild"])
+def test_a_leader_that_has_loaded_an_old_state_waits_for_a_slow_voter(
+    load: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    @replicated(Bank, invariants=False, state_check_interval=0)
+    async def run(members: Members) -> None:
+        old, stale, slow = await members.roles()
+        await lose_a_write(members, stale)
+        await stale.raft.make_snapshot()
+        slow.raft.runtime_config.elect = False
+        slow.stall(disk=False)
+        old.crash()
+        if load == "restart":
+            await members.restart(stale)
+        else:
+            stale.machine.damage = "a test"
+        writing = asyncio.create_task(deposit(members, stale))
+        await asyncio.sleep(30)  # virtual time
+        assert stale.leads
+        assert not writing.done()
+        slow.raft.runtime_config.elect = True
+        slow.unstall()
+        assert await writing == 3
+        await wait_for_equal_records(members)
+
+    run()
+    assert "waits for a comparison of its state" in caplog.text
+
+
 @pytest.mark.parametrize(("size", "running"), [(3, 3), (3, 2), (2, 2)])
 def test_a_wrong_value_of_a_new_leader_is_found_soon_and_not_copied(
     size: int, running: int

@@ -83,6 +83,8 @@ class StateCondition:
         #: The term in which this node, as the leader, has passed `PositionCheck`. A rebuild resets
         #: it to 0, because the new state can have another position.
         self.confirmed_term = 0
+        #: The `position` that was loaded last, until a comparison has confirmed the state.
+        self._loaded_position: bytes | None = None
         #: `apply` or `restore` has begun and not finished, so the state matches no log index.
         self._is_incomplete = False
         #: A wrong or damaged state was replaced since the latest snapshot began.
@@ -136,6 +138,15 @@ class StateCondition:
     @property
     def is_disputed(self) -> bool:
         return self._verdict is StateVerdict.DISPUTED
+
+    @property
+    def is_position_verified(self) -> bool:
+        """True if a persistent state has agreed with another member since it was loaded.
+
+        Only files and snapshots can give a state an old `position`. A comparison verifies it. An
+        accepted entry does so, too, because a confirmed leader has computed it on that position.
+        """
+        return self._persistent is None or self._persistent.position != self._loaded_position
 
     @property
     def divergence(self) -> StateDiverged | None:
@@ -225,6 +236,15 @@ class StateCondition:
         if self._persistent is not None:
             self._persistent.damage = str(error)
 
+    def note_loaded_position(self) -> None:
+        """Record that the state was just loaded from its files or from a snapshot."""
+        if self._persistent is not None:
+            self._loaded_position = self._persistent.position
+
+    def verify_position(self) -> None:
+        """Record that a comparison has confirmed this state."""
+        self._loaded_position = None
+
     def note_diverged_file(self, *, exists: bool) -> None:
         """Record that the file `DIVERGED` was found, or is being created or deleted."""
         self._has_diverged_file = exists
@@ -284,6 +304,7 @@ class StateCondition:
     def end_rebuild(self) -> None:
         """Record that the files of a persistent state machine are new and complete."""
         self.confirmed_term = 0
+        self.note_loaded_position()
         if self._persistent is not None:
             self._persistent.damage = ""
 

@@ -17,8 +17,9 @@ entry (`PersistentStateMachine.disputed_index`). Such a member sets `Message.dis
 responses until a comparison has judged its state.
 
 A slow `apply` on one member must not stop a cluster in which another member is down. So the leader
-is also confirmed if too few voters answer in time, provided that no answer differs and no member
-disputes an entry.
+is also confirmed if too few voters answer in time, provided that no answer differs, no member
+disputes an entry, and its position was verified earlier (`StateCondition.is_position_verified`).
+A leader that has only loaded its position waits, because that position can be old.
 
 Invariants:
 
@@ -39,8 +40,8 @@ from raftify.raft.node.apply.state_comparison import StateComparison
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.wire.records import CompareStates, CorrectState
 
-#: The leader waits for this many election timeouts for the positions of the voters. After an answer
-#: that differs, it waits for `Config.proposal_timeout`, because a majority avoids a rebuild.
+#: The leader waits for this many election timeouts for the positions of the voters. If it needs a
+#: majority of answers, it waits for `Config.proposal_timeout` in addition.
 _ELECTION_TIMEOUTS: Final = 2
 
 
@@ -126,12 +127,23 @@ class PositionCheck:
                 self._confirm(term, index)
             # The next check must not begin before this node has reacted to the result.
             await self._wait_for_applied(term, index)
-        elif self._last_dispute() < 0:
+        elif self._needs_majority(positions):
+            self._context.logger.warning(
+                "%s waits for a comparison of its state, and serves nothing meanwhile: too few "
+                "voters have applied entry %d",
+                state.label, index,
+            )  # fmt: skip
+        else:
             self._context.logger.warning(
                 "%s leads without a comparison of its state: too few voters have applied entry %d",
                 state.label, index,
             )  # fmt: skip
             self._confirm(term, index)
+
+    def _needs_majority(self, positions: dict[int, bytes]) -> bool:
+        """Return True if this leader's state may be wrong, so that it must wait for the voters."""
+        has_difference = len({*positions.values()}) > 1 or self._last_dispute() >= 0
+        return has_difference or not self._condition.is_position_verified
 
     async def _wait_for_applied(self, term: int, index: int) -> None:
         """Wait until this node has applied entry `index`, or no longer leads in `term`."""
@@ -170,7 +182,7 @@ class PositionCheck:
             self._context.background.add(task, "ask for the position of a voter")
         try:
             await wait(_ELECTION_TIMEOUTS * config.election_timeout)
-            if len({*positions.values()}) > 1:
+            if self._needs_majority(positions):
                 await wait(config.proposal_timeout)
         finally:
             for task in tasks:

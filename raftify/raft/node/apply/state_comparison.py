@@ -328,6 +328,7 @@ class StateComparison:
         if not own:
             return
         if own == command.digest:
+            self._condition.verify_position()
             if self._condition.is_disputed and command.index > self._disputed_index:
                 self._condition.end_dispute()
                 self._state.notify()  # `read_index` waits for the verdict
@@ -552,7 +553,8 @@ class StateComparison:
             await self._executor.call(self._raw.request_snapshot, self._timeout)
 
     def on_restored(self) -> None:
-        """Forget the digests of the state that a snapshot has replaced."""
+        """Forget the digests and the verified position of the state that was just replaced."""
+        self._condition.note_loaded_position()
         self._digests.clear()
         self._running.clear()
 

@@ -2,8 +2,8 @@
 
 A new voter that is unreachable, lacks the log, or fails because it runs another program could stop
 the cluster. So a node joins as a learner with `Peer.is_joining`. At each tick, the leader looks for
-such a learner that is active, lacks at most `Config.learner_max_lag` entries. When the learner has
-also applied all entries that were committed at that moment, the leader makes it a voter.
+such a learner that is active and lacks at most `Config.learner_max_lag` entries. When the learner
+has also applied all entries that were committed at that moment, the leader makes it a voter.
 `is_joining` is part of the membership, so the next leader continues an unfinished join. Learners
 without it are never promoted here.
 
