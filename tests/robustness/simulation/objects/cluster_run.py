@@ -116,6 +116,8 @@ class _Programs(Observer, logging.Handler):
             if is_proposal and (data := without_header(entry.data)):
                 self.audit.on_apply(entry.index, data, is_accepted=type(result) is not Rejection)
         member: SimulatedNode[Replica] = vars(node)["_node"]
+        if (index := member.machine.disputed_index) and not self.stale:
+            self._context.fail(f"{node.name} disputes entry {index}, although no state is wrong")
         if node.name in self.old_records and member.leads:
             term = member.runtime.state.term
             if any(e.term == term and not (e.data or e.context) for e in entries):
