@@ -24,8 +24,8 @@ Invariants:
 - Each claim lists the attempts of effects that this leader still runs, so that it does not take
   them for attempts of a failed leader, and start them again.
 - The end of the leadership cancels the `async` effects. An effect on a thread continues, but its
-  result is not stored. The next leader finds these attempts in the records, and repeats them.
-  `SurvivalReports` keeps them from counting against the jobs.
+  result is not stored. The next leader finds these attempts in the records, and repeats them
+  unless the `attempts` of an effect forbid it. `SurvivalReports` says that no job was the cause.
 """
 
 from __future__ import annotations

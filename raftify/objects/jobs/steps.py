@@ -15,10 +15,9 @@ module, which are called *steps*. The executor runs them like commands:
 - `Operate` retries or drops a dead letter, or resumes the jobs after a restore.
 - `Survived` stores that the leader of a term was not stopped by its jobs (`survival.py`).
 
-After an ordinary failure, a job is repeated after 1 s, 2 s, 4 s and so on, up to 10 min. A timer
-can fail ten times, and an effect as often as its `attempts` say. Then the job is a dead letter. But
-if the command for an effect's result accepts an `EffectFailure`, that command gets the failure
-instead.
+After an ordinary failure, a job is repeated after 1 s, 2 s, 4 s and so on, up to 10 min. A job can
+fail ten times, unless it is an effect with `attempts`. Then the job is a dead letter. But if the
+command for an effect's result accepts an `EffectFailure`, that command gets the failure instead.
 
 An attempt can also be *unfinished*: a timer exceeds its time limit or loses its child process, or a
 term ends during the attempt, and its leader does not report that it has survived. The third
@@ -40,7 +39,8 @@ Invariants:
 - A job never starts before its `time` on the leader's wall clock, and none is claimed while the
   jobs are paused after a restore.
 - An attempt counts against a job only if the job can have caused its end. It does not count if the
-  leader has survived it, or if the storage quota has refused its changes.
+  leader has survived it, or if the storage quota has refused its changes. The exception is the
+  `attempts` of an effect, which limits all its runs: an interrupted one can have happened, too.
 - A periodic command has at most one job, and runs once for any number of missed periods. The next
   period replaces its dead letter. After unfinished attempts, it does so only after a pause, which
   doubles with each further one, and the new job ends at its first unfinished attempt.
@@ -74,9 +74,10 @@ from raftify.objects.store.jobs import (
 from raftify.objects.store.records import Changes, Reader
 from raftify.objects.values.methods import encode_failure, failure_message, is_failure
 
-#: The maximum number of failures of a timer. Their delays add up to more than eight minutes, so a
-#: timer survives a rolling release during which the leader lacks its command.
-TIMER_ATTEMPTS: Final = 10
+#: The maximum number of failures of a timer, and of an effect without `attempts`. Their delays add
+#: up to more than eight minutes, so a job survives a rolling release during which the leader lacks
+#: its code.
+MAX_FAILURES: Final = 10
 #: A job also becomes a dead letter after this number of attempts that did not end, for example by
 #: a crash or the time limit. The limit is low, because each such attempt stops all commands.
 MAX_UNFINISHED: Final = 3
@@ -97,6 +98,7 @@ _CLAIM_BYTES: Final = 256 << 10
 #: About the bytes of a job's records without its calls.
 _JOB_BYTES: Final = 512
 _LOST: Final = "its leader crashed, was blocked or became unreachable during the attempt"
+_INTERRUPTED: Final = "its last attempt was interrupted, for example by a change of the leader"
 
 
 class Claim(Struct, array_like=True, tag=True):
@@ -191,6 +193,12 @@ def limits_of(effect: str) -> EffectLimits:
     the effect.
     """
     return EFFECTS[effect]._limits if effect in EFFECTS else EffectLimits()
+
+
+def _has_used_attempts(job: JobRecord) -> bool:
+    """Return True if `job` has failed too often, or is an effect that has used its `attempts`."""
+    limit = limits_of(job.effect).attempts
+    return job.failures >= MAX_FAILURES if limit is None else job.attempts >= limit
 
 
 class StepTransaction:
@@ -413,6 +421,10 @@ class StepTransaction:
 
     def _begin_attempt(self, job: JobRecord) -> JobRecord | None:
         """Mark a due job as RUNNING, and return it. Return None if it must not run now."""
+        # A leader that lacks the effect does not know its limit, so the job need not be RUNNING.
+        if job.attempts > job.failures and _has_used_attempts(job):
+            self._give_up(job, _INTERRUPTED, is_unfinished=False)
+            return None
         lost = self._lost_terms(job)
         is_lost = job.state is JobState.RUNNING and job.term in lost
         if is_lost and job.unfinished + len(lost) >= MAX_UNFINISHED:
@@ -486,8 +498,7 @@ class StepTransaction:
         job = self._change(
             job, failures=job.failures + 1, unfinished=job.unfinished + is_unfinished
         )
-        limit = limits_of(job.effect).attempts if job.effect else TIMER_ATTEMPTS
-        if job.failures >= limit or (is_unfinished and self._unfinished(job) >= MAX_UNFINISHED):
+        if _has_used_attempts(job) or (is_unfinished and self._unfinished(job) >= MAX_UNFINISHED):
             self._give_up(job, error, is_unfinished=is_unfinished)
         else:
             self._delay(job, error)

@@ -72,7 +72,7 @@ class EffectFailure:
 class EffectLimits:
     """The arguments of `effect`."""
 
-    attempts: int = 10
+    attempts: int | None = None
     timeout: float = 30.0
     concurrency: int = 16
 
@@ -152,9 +152,16 @@ def effect(
 @overload
 def effect(function: Callable[P, R], /) -> EffectFunction[P, R, R]: ...
 @overload
-def effect(*, attempts: int = 10, timeout: float = 30, concurrency: int = 16) -> _Decorator: ...
 def effect(
-    function: Any = None, /, *, attempts: int = 10, timeout: float = 30, concurrency: int = 16
+    *, attempts: int | None = None, timeout: float = 30, concurrency: int = 16
+) -> _Decorator: ...
+def effect(
+    function: Any = None,
+    /,
+    *,
+    attempts: int | None = None,
+    timeout: float = 30,
+    concurrency: int = 16,
 ) -> Any:
     """Mark a function that a command can pass to `context().schedule`. It can use the network.
 
@@ -171,12 +178,14 @@ def effect(
     because a new client blocks while it loads certificates.
 
     Args:
-        attempts: the number of attempts that may fail. An attempt that a change of the leader
-            interrupts does not count, so even with 1 the effect can run twice. But after three
-            crashes of its leaders, the effect is not repeated. The delay begins with 1 s, and
-            doubles up to 10 min. After the last attempt, the job is a dead letter: it stays stored
-            until an operator retries or drops it. But if `schedule(...).then(command)` has named a
-            command that accepts an `EffectFailure`, that command gets the failure instead.
+        attempts: the maximum number of attempts, including those that a change of the leader
+            interrupts. So with 1, the effect never runs twice, unless an operator retries it or
+            restores a backup. With None, the effect can fail ten times, and a transfer or a clean
+            stop of the leader does not count. In both cases, the third crash of a leader during an
+            attempt ends the job. The delay between attempts begins with 1 s, and doubles up to
+            10 min. After the last attempt, the job is a dead letter: it stays stored until an
+            operator retries or drops it. But if `schedule(...).then(command)` has named a command
+            that accepts an `EffectFailure`, that command gets the failure instead.
         timeout: seconds for one attempt. A coroutine is then cancelled, as at the end of the
             leadership. A thread cannot be cancelled, and counts for `concurrency` until it ends.
         concurrency: the number of calls of this effect that the leader runs at a time. A thread
@@ -187,7 +196,7 @@ def effect(
             this name. A job stores the name without the module, so that the function can move.
     """
     limits = EffectLimits(
-        check_int("attempts", attempts, 1),
+        None if attempts is None else check_int("attempts", attempts, 1),
         seconds(timeout, EffectLimits().timeout),
         check_int("concurrency", concurrency, 1),
     )

@@ -58,7 +58,7 @@ def exit_on_thread(code: float) -> str:
     sys.exit(int(code))
 
 
-@effect(attempts=1, timeout=60, concurrency=17)
+@effect(attempts=2, timeout=60, concurrency=17)
 async def carry_load(load: bytes) -> str:
     return await wait_a_while(60)
 

@@ -157,7 +157,7 @@ async def test_dead_and_late_jobs_are_reported_once(
 async def test_a_failure_for_then_is_logged_and_a_retry_repeats_only_the_command(
     members: Members, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftify.objects.jobs.steps.TIMER_ATTEMPTS", 1)
+    monkeypatch.setattr("raftify.objects.jobs.steps.MAX_FAILURES", 1)
     (node,) = await members.roles()
     await members.call(node, Tower.ring_in_vain)
     await asyncio.sleep(2.5)

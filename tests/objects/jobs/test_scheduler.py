@@ -25,7 +25,7 @@ YEAR = 365 * 24 * 3600.0
 on_ring: list[Callable[[str], None]] = []
 
 
-@effect(attempts=1)
+@effect
 async def ring_remotely(name: str, duration: float) -> str:
     for listener in on_ring:
         listener(name)

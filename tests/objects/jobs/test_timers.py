@@ -13,7 +13,7 @@ import pytest
 
 from raftify import EffectFailure, StoredAs, command, context, effect, query
 from raftify.errors import CommandFailed, ConfigError
-from raftify.objects.jobs.steps import TIMER_ATTEMPTS, EndEffect, Operate, Survived
+from raftify.objects.jobs.steps import MAX_FAILURES, EndEffect, Operate, Survived
 from raftify.objects.store.jobs import RECORDS, JobRecord, Jobs, JobState, decode_job
 from raftify.objects.store.memory import MemoryRecords
 from tests.objects.jobs.stepper import START, Notes, Stepper
@@ -23,6 +23,10 @@ YEAR = 365 * 86_400
 
 @effect(attempts=2)
 def ring_bell() -> None: ...
+
+
+@effect
+def knock() -> None: ...
 
 
 class Timers(Notes):
@@ -172,12 +176,35 @@ def test_a_job_that_is_named_like_the_key_of_a_dead_letter_does_not_replace_it()
     assert (leader.jobs.counts(), leader.job(f"{job.key}-2").error) == ((1, 1), "no bell")
 
 
-@pytest.mark.parametrize("target", [Timers.fail, ring_bell])
+@pytest.mark.parametrize("target", [Timers.fail, knock])
 def test_an_attempt_whose_end_the_log_has_refused_does_not_count(target: object) -> None:
     leader = with_timer(0, target)
-    for _ in range(2 * TIMER_ATTEMPTS):
+    for _ in range(2 * MAX_FAILURES):
         leader.elapsed += 600
         assert len(leader.claim().jobs) == 1
+
+
+@pytest.mark.parametrize("how", ["transfer", "crash", "refused end"])
+def test_an_effect_starts_at_most_as_often_as_its_attempts_say(how: str) -> None:
+    leader = with_timer(0, ring_bell)
+    starts = 0
+    for _ in range(5):
+        leader.elapsed += 600
+        starts += len(leader.claim().jobs)
+        if how == "transfer":
+            leader.step(Survived(leader.term))
+        leader.term += how != "refused end"
+    assert (starts, leader.job("a").state) == (2, JobState.DEAD)
+
+
+def test_an_interrupted_attempt_counts_if_the_next_one_fails() -> None:
+    leader = with_timer(0, ring_bell)
+    leader.claim()
+    leader.step(Survived(leader.term))
+    leader.term += 1
+    (job,) = leader.wait(1).jobs
+    leader.step(EndEffect(job.name, job.key, job.attempts, error="no bell"))
+    assert (leader.job("a").state, leader.job("a").error) == (JobState.DEAD, "no bell")
 
 
 def test_a_late_report_of_a_former_leader_saves_a_job() -> None:
@@ -210,7 +237,7 @@ def test_a_full_quota_delays_only_the_timers_that_enlarge_the_data() -> None:
     leader.run(lambda: later(0, Timers.invite, "ann"))
     leader.available_bytes = 0
     leader.wait()
-    for _ in range(2 * TIMER_ATTEMPTS):
+    for _ in range(2 * MAX_FAILURES):
         leader.wait(600)
     assert "quota" in leader.job("a").error
     assert (leader.jobs.counts(), leader.notes) == ((1, 0), [])
