@@ -41,11 +41,10 @@ import inspect
 import io
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from functools import partial
 from hashlib import blake2b
 from pathlib import Path
-from threading import Event
 from typing import BinaryIO, Final, ParamSpec, TypeVar
 
 from raftify.concurrency.threads import Executors
@@ -105,6 +104,10 @@ _SPACE_RETRY_SECONDS: Final = 0.2
 _DIGEST_OPERATIONS: Final = ("digest", "start_digest")
 
 
+class _NoSpace(Exception):
+    """A persistent state machine has raised StorageFull. The call is repeated after a pause."""
+
+
 class StateMachineRunner:
     """The only caller of the user's state machine, except for the last call, `close`."""
 
@@ -114,8 +117,8 @@ class StateMachineRunner:
         self.persistent = (
             state_machine if isinstance(state_machine, PersistentStateMachine) else None
         )
-        #: The node sets this event when it stops. The thread then no longer waits for disk space.
-        self.is_stopping = Event()
+        #: The node sets this event when it stops. A call then no longer waits for disk space.
+        self.is_stopping = asyncio.Event()
         #: Seconds for which the latest snapshot stopped `apply`, and that it took in total. None if
         #: they are not known.
         self.snapshot_pause: float | None = None
@@ -144,6 +147,9 @@ class StateMachineRunner:
         )
         #: Seconds that short entries have taken since `apply` last yielded to the event loop.
         self._short_seconds = 0.0
+        #: While an entry waits for space: the results of the earlier entries of its batch, and its
+        #: data. The sessions have processed its header already, and must not do that twice.
+        self._interrupted: tuple[list[bytes], bytes] | None = None
 
     # -- changes of the state ---------------------------------------------------------------
 
@@ -169,6 +175,7 @@ class StateMachineRunner:
         async with self._lock:
             self._set_call("apply")
             self.condition.begin_apply()
+            self._interrupted = None
             self.state_machine.entry_term = term
             if first_index <= self.stored_index:
                 results = self._omit(first_index, payloads[: self.stored_index + 1 - first_index])
@@ -176,7 +183,7 @@ class StateMachineRunner:
                 with self._call:
                     results = await self._apply_on_loop(first_index, payloads)
             elif not (results := self._apply_short(first_index, payloads)):
-                results = await self._run(self._apply_plain, first_index, payloads)
+                results = await self._run_until_space(self._apply_plain, first_index, payloads)
             self.condition.end_apply()
             return results
 
@@ -346,19 +353,25 @@ class StateMachineRunner:
         if self.persistent is not None:
             apply = partial(self._with_space, apply)
         end = clock() + _BATCH_SECONDS
-        results = list[bytes]()
-        size = 0
-        for index, payload in enumerate(payloads, first_index):
+        results, begun = self._interrupted or ([], None)
+        size = sum(map(len, results))
+        for index, payload in enumerate(payloads[len(results) :], first_index + len(results)):
             if payload is None:
                 results.append(b"")
                 continue
             machine.entry_index = index
-            data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
+            data = begun
+            begun = None
+            if data is None:
+                data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
             if data is None:  # the sessions answer it, for example because it is a repetition
                 results.append(sessions.result)
                 continue
             try:
                 result = apply(data)
+            except _NoSpace:
+                self._interrupted = results, data
+                raise
             except RejectEntry as error:
                 result = Rejection.of(error)
             except Exception as error:
@@ -382,23 +395,35 @@ class StateMachineRunner:
         raise self._failure("apply", index, error)
 
     def _with_space(self, function: Callable[..., T], *args: object) -> T:
-        """Call `function`. Repeat it while a persistent state machine has no space on its disk."""
+        """Call `function`. Raise _NoSpace if a persistent state machine has no space."""
         if self.persistent is None:
             return function(*args)
+        try:
+            result = function(*args)
+        except StorageFull as error:
+            self.condition.begin_wait_for_space(error)
+            raise _NoSpace from None
+        self.condition.end_wait_for_space()
+        return result
+
+    async def _run_until_space(self, function: Callable[..., T], *args: object) -> T:
+        """Like `_run`, but repeat `function` while it raises _NoSpace, until the node stops.
+
+        The pause is on the event loop, because a simulated thread cannot wait for virtual time.
+        """
+        clock = self._worker.clock
         while True:
-            start = self._worker.clock()
-            try:
-                result = function(*args)
-            except StorageFull as error:
-                self.condition.begin_wait_for_space(error)
-                if self.is_stopping.wait(max(_SPACE_RETRY_SECONDS, self._worker.clock() - start)):
-                    raise
-            else:
-                self.condition.end_wait_for_space()
-                return result
+            start = clock()
+            with suppress(_NoSpace):
+                return await self._run(function, *args)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(_SPACE_RETRY_SECONDS, clock() - start)):
+                    await self.is_stopping.wait()
+            if self.is_stopping.is_set():
+                raise NodeStopped("the node has stopped while its state waited for space")
 
     def _read_snapshot(self, machine: StreamingStateMachine, file: BinaryIO) -> None:
-        file.seek(0)  # `_with_space` repeats this call after StorageFull
+        file.seek(0)  # this call is repeated after StorageFull
         machine.read_snapshot(self._read_sessions(file))
 
     async def _restore(self, file: BinaryIO | None) -> None:
@@ -406,10 +431,10 @@ class StateMachineRunner:
         if file is None:
             assert self.persistent is not None
             self.sessions.restore(b"")
-            await self._run(self._with_space, self.persistent.reset)
+            await self._run_until_space(self._with_space, self.persistent.reset)
             return
         if isinstance(machine, StreamingStateMachine):
-            await self._run(self._with_space, self._read_snapshot, machine, file)
+            await self._run_until_space(self._with_space, self._read_snapshot, machine, file)
             return
         data = await self._worker.run(lambda: _read_all(self._read_sessions(file)))
         if inspect.iscoroutinefunction(machine.restore):

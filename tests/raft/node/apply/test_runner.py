@@ -7,15 +7,16 @@ import logging
 import threading
 from collections.abc import Awaitable, Callable
 from typing import BinaryIO
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from raftify.concurrency.threads import Executors, ThreadWorker
 from raftify.core.types import ConfState, SnapshotMetadata
-from raftify.errors import NodeStopped, StateDiverged, StateMachineError
+from raftify.errors import NodeStopped, StateDiverged, StateMachineError, StorageFull
+from raftify.objects.store.replica import Replica
 from raftify.raft.node.apply.runner import StateMachineRunner
-from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX, SessionTable
 from raftify.raft.state_machine import BinaryWriter, PersistentStateMachine, StreamingStateMachine
 from tests.support.machines import PlainTally, Tally
 
@@ -324,6 +325,26 @@ async def test_only_short_entries_of_a_small_batch_run_on_the_event_loop() -> No
     assert await runner.apply(4, [b"long", b"short"]) == [b"thread"] * 2
     assert await runner.apply(6, [request]) == [b"loop"]  # the stored result
     assert {*await runner.apply(7, [b"short"] * 33)} == {b"thread"}
+    await worker.close()
+
+
+async def test_a_batch_continues_at_the_entry_that_has_waited_for_space() -> None:
+    worker = ThreadWorker("test")
+    worker.clock = lambda: 0.0  # type: ignore[method-assign]  # a slow batch would end early
+    machine = Replica(None)
+    apply = Mock(side_effect=[b"A", StorageFull("full"), b"B", b"C"])
+    machine.apply = apply  # type: ignore[method-assign]
+    runner = StateMachineRunner(machine, executors(worker))
+    (session_id,) = await runner.apply(1, [OPEN_ENTRY])
+    request = REQUEST.pack(SESSION_PREFIX, int.from_bytes(session_id), 0, 0) + b"b"
+    with patch.object(
+        SessionTable, "begin", autospec=True, side_effect=SessionTable.begin
+    ) as begin:
+        results = await runner.apply(2, [b"a", request, b"c"])
+    assert results == [b"A", b"B", b"C"]
+    assert [call.args[0] for call in apply.call_args_list] == [b"a", b"b", b"b", b"c"]
+    assert begin.call_count == 1  # a second call would advance the clocks of the sessions again
+    assert await runner.apply(5, [request]) == [b"B"]
     await worker.close()
 
 
