@@ -5,30 +5,25 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Iterable
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
-from raftify.errors import QuotaExceeded
+from raftify.errors import DeadlineExceeded, OutcomeUnknown, QuotaExceeded, StorageFull
 from raftify.testing.simulation import SimulatedNode
 from tests.support.simulation import FEW_HEARTBEATS
 from tests.support.states import Bank, Members, replicated
 
 
 def fill(nodes: Iterable[SimulatedNode[Any]]) -> None:
-    """Let `apply` wait for space from the next entry on. The log still has space in its files.
-
-    A simulated thread cannot wait, so a stall replaces the repetitions after StorageFull.
-    """
+    """Let the writes of the records fail. The log still has space in its files."""
     for node in nodes:
-        node.stall(disk=False)
-        node.cluster.loop.call_later(
-            0.2, setattr, node.machine, "lack_of_space", "the disk is full"
-        )
+        node.machine.records.write = Mock(side_effect=StorageFull("the disk is full"))
 
 
 def free(nodes: Iterable[SimulatedNode[Any]]) -> None:
     for node in nodes:
-        node.unstall()
+        del node.machine.records.write
 
 
 async def assert_refused_at_once(call: Awaitable[object]) -> None:
@@ -49,7 +44,7 @@ async def test_with_all_disks_full_the_leader_stays_and_refuses_calls_at_once(
     committed = asyncio.create_task(members.call(follower, Bank.deposit, "ann"))
     await asyncio.sleep(0.5)
     await assert_refused_at_once(members.call(follower, Bank.deposit, "ann"))
-    await asyncio.sleep(5)
+    await asyncio.sleep(12)  # after 10 s, the call of `apply` counts as stuck
     for node in leader, follower:
         await assert_refused_at_once(members.call(node, Bank.deposit, "ann"))
         # A linearizable read must wait for the committed entry. A stale one need not.
@@ -57,11 +52,25 @@ async def test_with_all_disks_full_the_leader_stays_and_refuses_calls_at_once(
         member = members.callers[node]
         assert await member.run(lambda m: m.with_options(stale=True).read(Bank.balance, "ann")) == 1
     free(nodes)
-    assert await committed == 2
+    with pytest.raises(OutcomeUnknown):
+        await committed
     await asyncio.sleep(1)  # the followers report their space
     assert await members.call(follower, Bank.deposit, "ann") == 3
     await asyncio.sleep(3)
     assert leader.raft.metrics().term == term
+
+
+@replicated(Bank, raft_config=FEW_HEARTBEATS)
+async def test_ready_waits_until_there_is_space(members: Members) -> None:
+    leader, follower, _ = await members.roles()
+    await members.call(leader, Bank.deposit, "ann")
+    await members.cluster.wait_applied()
+    fill([follower])
+    await members.call(leader, Bank.deposit, "ann")
+    with pytest.raises(DeadlineExceeded, match="no space"):
+        await follower.call(lambda raft: raft.ready(timeout=7))
+    members.cluster.loop.call_later(2, free, [follower])
+    await follower.call(lambda raft: raft.ready())
 
 
 @replicated(Bank, raft_config=FEW_HEARTBEATS)

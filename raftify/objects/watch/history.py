@@ -49,6 +49,7 @@ from raftify.errors import (
     NodeStopped,
     NoLeader,
     Overloaded,
+    QuotaExceeded,
     UnsupportedCommand,
 )
 from raftify.objects.store.records import (
@@ -273,7 +274,7 @@ class ChangeHistory:
         while self._head.revision < revision and not self._has_ended:
             try:
                 await self._raft.read_index()
-            except (NoLeader, DeadlineExceeded, Overloaded, NodeStopped):
+            except (NoLeader, DeadlineExceeded, Overloaded, QuotaExceeded, NodeStopped):
                 await asyncio.sleep(_RETRY_INTERVAL)
                 continue
             if self._head.revision < revision:

@@ -38,6 +38,7 @@ from raftify.errors import (
     NodeRemoved,
     NodeStopped,
     NoLeader,
+    QuotaExceeded,
     RaftifyError,
     is_retryable,
 )
@@ -318,17 +319,25 @@ class Raft(MembershipChanges, ServiceCalls, Generic[Machine_co]):
             peer = state.membership.peers.get(state.node_id)
             return peer is not None and not peer.is_joining and state.leader_id != INVALID_ID
 
+        lack_of_space = ""
         try:
             while True:
                 await state.wait_until(
                     is_member, timeout=deadline.remaining(), what="joining the cluster"
                 )
-                await self.read_index(timeout=deadline.remaining())
+                try:
+                    await self.read_index(timeout=deadline.remaining(minimum=0.001))
+                except QuotaExceeded as error:  # the node continues when there is space
+                    lack_of_space = str(error)
+                    if not deadline.remaining():
+                        raise DeadlineExceeded(lack_of_space) from error
+                    continue
                 # Check again: the first check may have seen an outdated membership from the disk.
                 if is_member():
                     return
         except (DeadlineExceeded, NoLeader) as error:
-            reason = f"it waits for {state.waiting_for}" if state.waiting_for else str(error)
+            cause = lack_of_space or str(error)
+            reason = f"it waits for {state.waiting_for}" if state.waiting_for else cause
             raise DeadlineExceeded(
                 f"the node {state.address} is not ready after {timeout:g} s: {reason}"
             ) from error
