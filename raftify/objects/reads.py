@@ -14,7 +14,7 @@ up, the snapshot of B is closed, so its next access to a record raises. If B exc
 it fails with QueryFailed, and its thread is abandoned: interrupted, and never used again.
 
 A read that meets a StorageError while the store is damaged or waits for space does not fail. It
-runs again when the store is usable, also if the repair has ended before the error is delivered.
+runs again later, also if the repair has ended before the error is delivered.
 This module does not request a read index; its callers do.
 
 Invariants:
@@ -193,7 +193,7 @@ class Reads:
         if len(self._slow) >= MAX_SLOW:
             self._queue.extend(filterfalse(self._may_run, group.waiting))
             group.waiting = deque(filter(self._may_run, group.waiting))
-        if not self._replica.damage:
+        if self._replica.is_usable:
             group.usable_records = self._replica.records
         slow = None
         thread = self._idle.pop() if self._idle else self._threads.create()
@@ -303,14 +303,15 @@ class Reads:
     def _must_repeat(self, group: _Group) -> bool:
         """Return True if the store may have been unusable since the start of `group`."""
         replica = self._replica
-        was_usable = not replica.damage and replica.records is group.usable_records
+        was_usable = replica.is_usable and replica.records is group.usable_records
         return not was_usable and not self._is_closed
 
     def _must_wait_for_store(self) -> bool:
+        """Return True while the store is damaged. One that lacks space can mostly be read."""
         return bool(self._replica.damage) and not self._is_closed
 
     def _postpone(self, read: _Read) -> None:
-        """Run `read` again when the store is usable. One task waits for all postponed reads."""
+        """Run `read` again after a pause or the repair. One task waits for all such reads."""
         if not self._postponed:
             retrying = asyncio.create_task(self._retry_postponed())
             self._threads.background.add(retrying, "repeat reads")

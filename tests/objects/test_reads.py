@@ -12,7 +12,7 @@ from unittest.mock import Mock, patch
 
 import pytest
 
-from raftify.errors import NodeStopped, Overloaded, StorageCorrupted
+from raftify.errors import NodeStopped, Overloaded, StorageCorrupted, StorageError
 from raftify.objects.leader.threads import Threads
 from raftify.objects.reads import MAX_RUNNING, MAX_SLOW, MAX_THREADS, Reads
 from raftify.objects.store.records import Changes, Reader
@@ -100,6 +100,17 @@ async def test_a_read_waits_for_a_damaged_store_until_its_repair_or_the_stop() -
     with pytest.raises(NodeStopped):
         await stopped
     await store.threads.background.end(timeout=1)
+
+
+@virtual_time
+async def test_a_read_is_repeated_if_a_write_that_waits_for_space_keeps_it_out() -> None:
+    """A file refuses new readers until its memory map has grown."""
+    store = Store()
+    store.replica.lack_of_space = "the memory map grows when the running reads have ended"
+    with patch.object(store.replica, "reader", side_effect=StorageError("is being enlarged")):
+        read = await store.start_read()
+        await asyncio.sleep(1)
+    assert await read is None
 
 
 @pytest.mark.parametrize("is_found_by_the_read", [False, True])
