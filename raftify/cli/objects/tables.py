@@ -91,11 +91,13 @@ def query_pages(client: RaftServiceClient, *, stale: bool) -> ReadPage:
 
     async def read(request: PageRequest) -> RecordPage:
         with needs_state_class():
-            if request.has_jobs and not stale:
-                # Only an administrator's request returns the arguments of the jobs.
+            page = RecordPage.decode(await client.query(request.encode(), stale=stale))
+            # Only an administrator's request returns the arguments of the jobs. The query comes
+            # first, because the service of another program could take the request for a write.
+            if page.hides_arguments and page.records and not stale:
                 with suppress(PermissionDenied):
                     return RecordPage.decode(await client.request(request.encode()))
-            return RecordPage.decode(await client.query(request.encode(), stale=stale))
+            return page
 
     return read
 

@@ -8,6 +8,7 @@ from contextlib import closing
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from prometheus_client import CollectorRegistry
@@ -28,7 +29,10 @@ from raftify import (
 )
 from raftify.cli.main import EXIT_FAILED, EXIT_OK, EXIT_USAGE
 from raftify.cli.objects.jobs import _described, _print_job
-from raftify.errors import PermissionDenied
+from raftify.cli.objects.tables import query_pages
+from raftify.errors import PermissionDenied, RaftifyError
+from raftify.objects.jobs.operation import operate_request
+from raftify.objects.jobs.steps import Survived
 from raftify.objects.store.jobs import JobRecord, Jobs
 from raftify.objects.store.pages import PageRequest
 from raftify.raft.transport.connection.authority import Authority
@@ -190,8 +194,9 @@ async def test_only_an_administrator_sees_the_arguments_and_errors_of_jobs(
         for role in "read-only", "client":
             config = Config(tls=TlsConfig(directory=authority.issue(role, role)))
             async with create_client(address, config=config) as client:
-                with pytest.raises(PermissionDenied):
-                    await client.request(request)
+                for forbidden in request, operate_request(Survived(1)):
+                    with pytest.raises(PermissionDenied):
+                        await client.request(forbidden)
                 page = await client.query(request)
                 status = repr((await client.inspect(), await client.get_cluster_view()))
             assert b"mail-0" in page
@@ -213,6 +218,15 @@ async def test_a_command_names_the_kind_of_cluster_that_it_needs(
         for action in ("list", "resume"):
             error = await cli.run_rejected("jobs", action, second)
             assert error.startswith("this command needs a cluster of a State class, but")
+
+
+async def test_the_list_sends_no_request_to_another_kind_of_service() -> None:
+    """Its handler could take the request for a write."""
+    client = AsyncMock()
+    client.query.return_value = client.request.return_value = b"of another program"
+    with pytest.raises(RaftifyError):
+        await query_pages(client, stale=False)(PageRequest(has_jobs=True))
+    client.request.assert_not_called()
 
 
 def test_a_name_is_quoted_for_the_shell(capsys: pytest.CaptureFixture[str]) -> None:
