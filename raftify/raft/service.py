@@ -114,7 +114,8 @@ class Service:
         stop: the coroutine function `stop()` does the last work before a clean stop. The node calls
             it once in `Raft.quit`, after the transfer of its leadership. It can still make requests
             and, if this node still leads, append entries. The node cancels it after
-            `Config.shutdown_timeout`, or as soon as it knows no leader.
+            `Config.shutdown_timeout`, or as soon as it knows no leader. A node without a leader,
+            or one that has failed, may not call it at all, so release resources elsewhere.
 
     Raises:
         ConfigError: a handler is not callable, or `start_query` is a coroutine function.
