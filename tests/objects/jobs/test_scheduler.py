@@ -8,14 +8,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from raftify import Leadership, State, Table, command, context, effect
-from raftify.errors import Overloaded
+from raftify.errors import Overloaded, QuotaExceeded
 from raftify.objects.jobs.steps import MAX_UNFINISHED
 from raftify.objects.leader.executor import Executor
 from raftify.objects.store.jobs import JobState
+from raftify.raft.node.loop.quota import StorageQuota
 from raftify.testing.simulation import SimulatedNode
 from tests.support.simulation import FEW_HEARTBEATS
 from tests.support.states import Members, replicated, set_wall_clock, spend, stored_job
@@ -151,6 +153,19 @@ async def test_clean_stops_of_the_only_member_count_against_no_effect(members: M
             await interrupt(members, "stop")
     await asyncio.sleep(4.5)
     assert await rings(members) == ["effect"]
+
+
+@replicated(Tower, size=1)
+async def test_the_result_of_an_effect_waits_for_space(members: Members) -> None:
+    begun: list[str] = []
+    on_ring.append(begun.append)
+    leader = await members.cluster.leader()
+    await members.call(leader, Tower.plan_effect, "effect", 1.0)
+    await members.cluster.until(lambda: bool(begun))
+    with patch.object(StorageQuota, "check", side_effect=QuotaExceeded("full")):
+        await asyncio.sleep(4)
+    await asyncio.sleep(1)
+    assert (begun, await rings(members)) == (["effect"], ["effect"])
 
 
 @replicated(Tower, raft_config=FEW_HEARTBEATS)

@@ -181,7 +181,7 @@ def test_an_attempt_whose_end_the_log_has_refused_does_not_count(target: object)
     leader = with_timer(0, target)
     for _ in range(2 * MAX_FAILURES):
         leader.elapsed += 600
-        assert len(leader.claim().jobs) == 1
+        assert [job.lost for job in leader.claim().jobs] == [()]
 
 
 @pytest.mark.parametrize("how", ["transfer", "crash", "refused end"])
