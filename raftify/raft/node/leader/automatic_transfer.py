@@ -28,7 +28,9 @@ next leader knows its hold-down.
 These replacements can have had unrelated causes, and must not keep a leader whose flush takes 3 s
 instead of 3 ms. So a leader that is *far slower* than a healthy voter waits only 5 s, if it has led
 for 10 s before it became suspect. If it became suspect sooner, the load can be the cause. Its
-hold-down then counts only the earlier leaders that also became far slower so soon.
+hold-down then counts only the earlier leaders that also became far slower so soon. If the state
+machine is the cause, the leader waits 15 s instead of 5 s. Otherwise a query of 8 s that runs every
+minute would move the leadership each time.
 
 Invariants:
 
@@ -76,6 +78,10 @@ _MUCH_FASTER: Final = 5
 #: seconds.
 _FAR_FACTOR: Final = 50
 _FAR_SECONDS: Final = 0.2
+#: The hold-down of a far slower leader. It is longer if the state machine is the cause, so that a
+#: single call moves the leader only when it counts as stuck.
+_FAR_HOLD_DOWN: Final = 5
+_FAR_CALL_HOLD_DOWN: Final = 15
 #: A leader that has been healthy for this time has shown that the load does not make it slow.
 _PROVEN: Final = 10
 
@@ -149,23 +155,19 @@ class AutomaticTransfer:
         limit = max(_FAR_FACTOR * _own_delay(members[fast]), _FAR_SECONDS)
         return _own_delay(members[slow]) > limit
 
-    def _hold_down(self, now: float, *, is_far_slower: bool = False) -> float:
-        """Return the seconds of the hold-down, which grows with the recent replacements."""
-        oldest = now - _MEMORY * self._unit
-        count = sum(at > oldest for at in self._moves)
-        if is_far_slower:
-            futile = (
-                0 if self._was_leader_proven() else sum(at > oldest for at in self._futile_moves)
-            )
-            count = min(count, max(futile, 1))
-        return self._unit * _HOLD_DOWNS[count]
+    def _hold_down(self, now: float, moves: deque[float]) -> float:
+        """Return the seconds of the hold-down, which grows with the recent ones of `moves`."""
+        return self._unit * _HOLD_DOWNS[sum(now - at < _MEMORY * self._unit for at in moves)]
 
-    def _has_waited(self, since: float, now: float) -> bool:
+    def _has_waited(self, kind: ProblemKind, since: float, now: float) -> bool:
         """Return True if the hold-down of this leader has passed. It is suspect since `since`."""
         own_id, healthy = self._state.node_id, self._transfer.healthy_voters()
-        is_far_slower = any(self._is_far_slower(own_id, i) for i in healthy)
-        waited = now - max(since, self._context.activity.leader_since)
-        return waited >= self._hold_down(now, is_far_slower=is_far_slower)
+        hold_down = self._hold_down(now, self._moves)
+        if any(self._is_far_slower(own_id, i) for i in healthy):
+            short = _FAR_CALL_HOLD_DOWN if kind is ProblemKind.STATE_MACHINE else _FAR_HOLD_DOWN
+            futile = 0 if self._was_leader_proven() else self._hold_down(now, self._futile_moves)
+            hold_down = min(hold_down, max(short * self._unit, futile))
+        return now - max(since, self._context.activity.leader_since) >= hold_down
 
     def _leave_degraded(self, found: Problem, since: float, now: float) -> None:
         """Transfer or step down if that helps. This node has been suspect since `since`.
@@ -182,7 +184,7 @@ class AutomaticTransfer:
             # get the votes of members that it reaches and this leader does not.
             among = {i for i in active if 2 * _stall(members[i]) < _stall(own)}
             quorum = active.union(*(members[i].links for i in among)) - {self._state.node_id}
-        elif self._has_waited(since, now):
+        elif self._has_waited(found.kind, since, now):
             among = self._transfer.healthy_voters() & members.keys()
             if found.kind in (ProblemKind.DISK, ProblemKind.STATE_MACHINE):
                 # A distant voter is always suspect because of its round trips, but it can still be
@@ -221,7 +223,8 @@ class AutomaticTransfer:
     def _leave_to_preferred(self, now: float) -> None:
         """Transfer to a healthy, ready voter with this program version and a higher priority."""
         context, members = self._context, self._health.members
-        if now - context.activity.leader_since < _FRESH_PROBES * self._unit + self._hold_down(now):
+        wait = _FRESH_PROBES * self._unit + self._hold_down(now, self._moves)
+        if now - context.activity.leader_since < wait:
             return
         among = {
             i

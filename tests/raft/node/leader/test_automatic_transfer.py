@@ -357,6 +357,18 @@ async def test_repeated_slow_queries_succeed_and_move_the_leader_once(
     assert elections(cluster) == 1
 
 
+@simulated(machine=Searching, raft_config=FEW_HEARTBEATS)
+async def test_a_slow_query_that_returns_regularly_soon_moves_no_leader(
+    cluster: SimulatedCluster,
+) -> None:
+    """Each leader is healthy for a while, and then far slower than the others during one call."""
+    async with writing(cluster, 0.5), cluster.client(timeout=15) as client:
+        for _ in range(4):
+            assert await client.query(b"8") == b"8"
+            await asyncio.sleep(17)
+    assert elections(cluster) == 2
+
+
 @pytest.mark.parametrize("relay", [None, "n1", "n2"])
 @simulated(machine=Searching, raft_config=FEW_HEARTBEATS, logger=LOGGER)
 async def test_waiting_queries_move_to_the_next_leader_but_the_stuck_one_does_not(
