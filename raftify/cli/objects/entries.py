@@ -35,9 +35,9 @@ from raftify.raft.storage import LogReader
 #: This many entries at the beginning of the log are searched for a shape. A log without a snapshot
 #: of the records has its first shape there, and the selected entries can begin later.
 _FIRST_ENTRIES: Final = 100
-#: The first bytes of each `ChangeEntry`. They are the MessagePack headers of its array of four
+#: The first bytes of each `ChangeEntry`. They are the MessagePack headers of the array of its
 #: fields, and of the pair `base`.
-_ENTRY_START: Final = b"\x94\x92"
+_ENTRY_START: Final = bytes([0x90 + len(ChangeEntry.__struct_fields__), 0x92])
 
 
 class EntryTexts:
