@@ -75,7 +75,6 @@ from raftify.errors import (
     Unavailable,
 )
 from raftify.errors.text import group_addresses
-from raftify.objects.store.directory import RECORDS_DIRECTORY, RecordDirectory
 from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.node.start.restore import restore_backup
 from raftify.raft.peers import Address, reachable_address
@@ -524,10 +523,12 @@ def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 def _verify_directory(path: Path, *, raw: bool) -> None:
     """Check the log, the snapshot and the records of a member. Raises StorageCorrupted."""
+    from raftify.objects.store import directory  # noqa: PLC0415 - a slow import
+
     with LogReader.open(path) as log:
         if error := next(log.verify(), None):
             raise error
-    records = RecordDirectory(path / RECORDS_DIRECTORY)
+    records = directory.RecordDirectory(path / directory.RECORDS_DIRECTORY)
     try:
         has_checked_records = records.verify()
     except StorageCorrupted as error:
