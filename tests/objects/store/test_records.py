@@ -15,6 +15,7 @@ from pathlib import Path
 from random import Random
 from unittest.mock import Mock
 
+import lmdb
 import pytest
 from msgspec import msgpack
 
@@ -384,12 +385,12 @@ def test_a_wrong_length_of_the_file_is_damage_and_no_lack_of_space(
         apply(on_disk, Changes({b"a": b"1"}))
 
 
-def test_a_damaged_list_of_free_pages_is_no_lack_of_space(on_disk: Replica) -> None:
-    for value in (b"1", b"2", b"3", b"4"):
-        apply(on_disk, numbered(400, value))
-    # Byte 12 of a page has the end of its list of offsets. With 16, the list is empty.
-    layout = Layout(file_of(on_disk))
-    layout.set(layout.meta("free_root") * PAGESIZE + 12, 16, size=2)
+def test_a_damaged_list_of_free_pages_is_no_lack_of_space(
+    on_disk: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With real damage, LMDB reads beyond the page, and returns this error or ends the process."""
+    error = lmdb.NotFoundError("mdb_txn_commit: MDB_NOTFOUND")
+    monkeypatch.setattr("raftify.objects.store.lmdb_file._write_summary", Mock(side_effect=error))
     with pytest.raises(StorageCorrupted, match="MDB_NOTFOUND"):
         apply(on_disk, numbered(400))
 

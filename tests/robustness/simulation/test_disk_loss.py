@@ -82,9 +82,10 @@ def test_wiped_node_restarts_under_its_old_id_only_if_all_can_reject_it() -> Non
 
 
 def test_wiped_node_that_keeps_running_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only about one seed in eight depends on this report. The first such seed ends the test."""
     monkeypatch.setattr(PeerServiceImpl, "report_rejected", lambda *_: None)
     with pytest.raises(SimulationFailed, match="still runs with a wiped disk"):
-        list(map(lose_disk, range(12)))
+        list(map(lose_disk, range(60)))
 
 
 def test_node_with_lost_disk_is_not_selected() -> None:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from raftify.errors import JoinRejected, NodeRemoved, NodeStopped, NoLeader
+from raftify.errors import JoinRejected, NodeRemoved, NodeStopped, NoLeader, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import simulated, tally
 
@@ -33,8 +33,9 @@ async def test_five_nodes_start_again_one_after_the_other(cluster: SimulatedClus
     for node in nodes:
         node.crash()
     await start_in_order(cluster, nodes[:2])
-    with pytest.raises(NoLeader):
-        await cluster.ticket(cluster.new_machine(), nodes[0])  # a new id needs a majority
+    # A new id needs a majority. The outcome is unknown if the deadline interrupts the last attempt.
+    with pytest.raises((NoLeader, OutcomeUnknown), match="found no leader"):
+        await cluster.ticket(cluster.new_machine(), nodes[0])
     for node in nodes[2:]:
         await cluster.rejoin(node, through=nodes[0])
     await nodes[4].raft.propose(b"b")
