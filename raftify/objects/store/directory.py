@@ -302,7 +302,7 @@ def _verify_file(path: Path, marker: _Marker) -> None:
     try:
         checksum = _file_checksum(path, marker.length_bytes)
     except OSError as error:  # a new file also repairs a missing one, and a bad sector
-        raise StorageCorrupted(f"cannot read {path}: {error}") from error
+        raise StorageCorrupted(f"cannot read {path}: {error.strerror or error}") from error
     if checksum != marker.file_checksum:
         raise StorageCorrupted(f"{path} is damaged: it has changed since the member has stopped")
 

@@ -259,7 +259,7 @@ class LmdbRecords:
         Only the thread that writes may call this method.
         """
         if change := self._files.find_change():
-            raise self.damaged(change)
+            raise self._unusable(change)  # the text names the file
         with self._errors("check", StorageError), self._environment.begin() as transaction:
             self._check_last_write(transaction, transaction.id())
 
@@ -345,8 +345,11 @@ class LmdbRecords:
 
     def damaged(self, problem: str) -> StorageCorrupted:
         """Report damage to `on_damage`, and return the error that the caller raises."""
+        return self._unusable(f"{self.path} is damaged: {problem}")
+
+    def _unusable(self, text: str) -> StorageCorrupted:
+        """Like `damaged`, but `text` is the whole message."""
         self.is_damaged = True
-        text = f"{self.path} is damaged: {problem}"
         if (report := self.on_damage) is not None:
             report(text)
         return StorageCorrupted(text)

@@ -157,7 +157,7 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         assert "the name 'one'" in await cli.run_rejected("member", "remove", address, "one")
         code, out, _ = await cli.run("status", address, "--voters=2", "--timeout=30")
         assert (code, "the number of voters is 1 instead of 2" in out) == (EXIT_FAILED, True)
-        assert "node 9 is not a voter" in await cli.run_rejected("transfer", address, 9)
+        assert "node 9 is not a member" in await cli.run_rejected("transfer", address, 9)
         assert "already a member of cluster [1]" in await cli.run_rejected(
             "init", address, f"1={address}", "2=a:1"
         )

@@ -214,8 +214,9 @@ class LeaderTransfer:
                     "become leader: start or add one first"
                 )
             if to not in state.membership.conf_state.voters:
+                role = "voter" if to in state.membership.peers else "member"
                 raise TransferRejected(
-                    f"{label_of(state.membership, to)} is not a voter, so it cannot lead"
+                    f"{label_of(state.membership, to)} is not a {role}, so it cannot lead"
                 )
             self._raw.transfer_leader(to, self._election_timeouts(to))
             future.set_result(to)
