@@ -453,7 +453,6 @@ class Observations:
         self, members: Sequence[MemberStatus], links: Links, now: float
     ) -> Iterator[Problem]:
         reports, leader = self.reports(), self.leader()
-        seeds = {address: self._result_at(address) for address in self.seeds}
         if not reports:
             yield self._no_member()
             return
@@ -489,13 +488,24 @@ class Observations:
             yield Problem(ProblemKind.JOINT, text, seconds=changed)
         if leader is not None:
             yield from self._replication_problems(leader)
+        yield from self._seed_problems(members)
+
+    def _seed_problems(self, members: Sequence[MemberStatus]) -> Iterator[Problem]:
+        """Yield the seeds that are not members, unless `_absence` reports the same node."""
         emptied = {row.address for row in members if row.error and self._is_emptied(row.node_id)}
-        for address, result in seeds.items():
+        # A seed can be another name for the address of a member, so compare the nodes.
+        results = (self._result_at(row.address) for row in members if row.error)
+        reported = {
+            (r.cluster_fingerprint, r.node_id) for r in results if isinstance(r, NodeReport)
+        }
+        for address in dict.fromkeys(self.seeds):
+            result = self._result_at(address)
             if isinstance(result, RaftifyError):
                 continue
             if self._report_at(address) is None:
-                text = f"{address} belongs to another cluster: correct the address"
-                yield Problem(ProblemKind.OTHER_CLUSTER, text, name=address)
+                if (result.cluster_fingerprint, result.node_id) not in reported:
+                    text = f"{address} belongs to another cluster: correct the address"
+                    yield Problem(ProblemKind.OTHER_CLUSTER, text, name=address)
             elif not result.membership.peers and address not in emptied:
                 text = f"the node at {address} has not joined yet{_waiting(result)}"
                 yield Problem(ProblemKind.JOINING, text, name=address)
@@ -513,7 +523,11 @@ class Observations:
         if self._is_emptied(node_id):
             text = "has started with an empty data directory: check that its disk is mounted"
         elif isinstance(result, NodeReport):
-            text = "has a node of another cluster at its address: stop that node"
+            text = (
+                "has a node of another cluster at its address: stop that node, and start it with "
+                "an empty directory. Only if it was recovered or restored on purpose, stop the "
+                "old members instead"
+            )
         elif isinstance(result, CertificateRejected) and result.has_expired:
             text = "has an expired certificate: renew it, and do not restart the node"
         elif self._is_heard(node_id) and self._only_sends(node_id):

@@ -303,6 +303,18 @@ def test_a_seed_with_another_cluster_id_is_a_problem() -> None:
     assert texts(observed) == ["o:1 belongs to another cluster: correct the address"]
 
 
+@pytest.mark.parametrize("seed", ["n:3", "alias:3"])
+def test_a_member_that_was_recovered_by_mistake_is_one_problem(seed: str) -> None:
+    observed = Observations(["n:1", "n:2", seed])
+    for i in (1, 2):
+        observed.record(f"n:{i}", report(i), 0)
+    for address in ("n:3", seed):
+        observed.record(address, report(3, cluster_fingerprint="b"), 0)
+    (text,) = texts(observed)
+    assert "stop that node, and start it with an empty directory" in text
+    assert text.endswith("stop the old members instead")
+
+
 def texts(observed: Observations) -> list[str]:
     return [problem.text for problem in observed.status(0).problems]
 
