@@ -52,6 +52,7 @@ from raftify.cli.options import (
     Commands,
     add_address,
     add_command,
+    check_backup_argument,
     client_config,
     log_index,
     positive_seconds,
@@ -132,8 +133,19 @@ def add_backup(commands: Commands) -> None:
     add("--keep", type=log_index, metavar="N", help="keep only the newest N backups of the cluster")
     add("--stale", action="store_true", help="for a member without a majority; may lack writes")
 
-    verify = add_command(commands, "verify", "check a backup file or a data directory", _verify)
-    verify.epilog = "exit codes:\n  0  it is valid\n  1  it is damaged\n  2  it is unreadable"
+    verify = add_command(
+        commands,
+        "verify",
+        "check a backup file or a data directory",
+        _verify,
+        details="In a directory, it checks the log and the snapshot. It checks the records of a "
+        "State class only after a clean stop. After a crash, the next start does not use them, "
+        "and builds them again from the snapshot and the log.",
+    )
+    verify.epilog = (
+        "exit codes:\n  0  all checked files are valid\n  1  a file is damaged\n"
+        "  2  it is unreadable or compressed"
+    )
     verify.add_argument("path", type=Path, metavar="PATH", help="a backup or a data directory")
     _add_restore(commands)
 
@@ -509,6 +521,7 @@ async def _download(
 
 
 def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    check_backup_argument(arguments.path)
     try:
         if arguments.path.is_dir():
             _verify_directory(arguments.path, raw=arguments.raw)
@@ -535,13 +548,17 @@ def _verify_directory(path: Path, *, raw: bool) -> None:
         raise StorageCorrupted(f"{error}. The next start repairs this; check the disk") from error
     text = f"{path} is valid"
     if records.path.exists() and not has_checked_records:
-        text = f"The log in {path} is valid. The records can be checked only after a clean stop"
+        text = (
+            f"The log in {path} is valid. The records can be checked only after a clean stop. "
+            "After a crash, the next start builds them again from the snapshot and the log"
+        )
     print_result({"path": str(path), "has_checked_records": has_checked_records}, text, raw=raw)
 
 
 def _restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     """Verify a backup, and create the log of a new cluster with one member from it."""
     path = arguments.path
+    check_backup_argument(path)
     address = reachable_address("--address", arguments.address)
     with ProgressReport() as progress:
         backup = read_backup(path, progress.step("verifying"))

@@ -12,7 +12,8 @@ are kept, because the lost leader may have acknowledged them.
 The command also accepts a copied directory. If a node has already moved the copied log to `old-N`
 and has no entries since, the command shows that log, and moves it back after the confirmation.
 
-After the confirmation, the command asks the members in the log (`check_members`). A member that
+The command asks the members in the log (`check_members`) before it describes the recovery, so that
+a refusal does not look like a success. It asks them again after the confirmation. A member that
 does not answer counts as lost, so a stopped node with a newer log is not found. For that,
 `survivor` (`repair/new_cluster.py`) compares the logs of all machines. Its input comes from
 `recover --last-entry`, which only prints a `LogSummary`.
@@ -32,6 +33,7 @@ from __future__ import annotations
 import argparse
 import sys
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -122,15 +124,17 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     storage = open_backend("rocksdb" if (path / ROCKSDB_NAME).is_dir() else "lmdb", path)
     try:
         before = _describe_storage(storage)
+        index = storage.last_index()
+        check = partial(check_members, arguments, storage.membership(), storage.term(index), index)
+        if not arguments.force:
+            check()
         if not old:
             if not arguments.raw:
                 _print_log(before)
             if not arguments.yes:
                 _confirm()
-        if not arguments.force:
-            # After the confirmation, because that can take long, and a member can start meanwhile.
-            index = storage.last_index()
-            check_members(arguments, storage.membership(), storage.term(index), index)
+                if not arguments.force:
+                    check()  # the confirmation can take long, and a member can start meanwhile
         storage.recover(address, force=arguments.force)
         # This log now defines the cluster, so it no longer contradicts the log of a leader.
         (path / CONFLICT_FILE).unlink(missing_ok=True)
@@ -182,11 +186,15 @@ def _ask_about_log_set_aside(arguments: argparse.Namespace, old: Path) -> None:
             try:
                 with LogReader.open(old) as reader:
                     log = _describe_reader(reader)
+                    last_entry = last_term_of(reader), reader.last_index
+                    membership = reader.membership
             except StorageError as error:
                 # After a crash in `take_back_log`, some of the files are already moved.
                 print_warning(f"the log in {old} cannot be shown before it is moved back: {error}")
                 _print_explanation()
             else:
+                if not arguments.force:
+                    check_members(arguments, membership, *last_entry)
                 _print_log(log)
         if not arguments.yes:
             _confirm()

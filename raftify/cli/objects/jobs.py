@@ -26,6 +26,7 @@ from msgspec import MsgspecError
 
 from raftify.cli.objects.tables import (
     ReadPage,
+    is_source_a_path,
     needs_state_class,
     open_source,
     query_pages,
@@ -54,18 +55,19 @@ async def list_jobs(arguments: argparse.Namespace) -> None:
     """Print the dead letters, the timers, the jobs of each effect, and the periodic commands."""
     count = 0
     async with open_source(arguments) as read:
+        # Each page has the pause and all periodic commands, so the smallest page is sufficient.
+        first = await read(PageRequest(limit=1, has_jobs=True))
+        can_run = not first.are_jobs_paused and not is_source_a_path(arguments)
         async for jobs in _pages(read):
             for job in jobs:
                 if count and count == arguments.limit:
                     print_warning(f"there are more than {count} jobs: --limit 0 shows all")
                     return
                 count += 1
-                _print_job(_described(job), raw=arguments.raw)
-        # Each page has all periodic commands, so the smallest page is sufficient.
-        periods = (await read(PageRequest(limit=1, has_jobs=True))).periods
-    for command, period in periods.items():
+                _print_job(_described(job, can_run=can_run), raw=arguments.raw)
+    for command, period in first.periods.items():
         _print_job(_described_period(command, period), raw=arguments.raw)
-    if not count and not periods and not arguments.raw:
+    if not count and not first.periods and not arguments.raw:
         print("there are no jobs")
 
 
@@ -90,16 +92,23 @@ async def _pages(read: ReadPage) -> AsyncIterator[list[JobRecord]]:
         page = await read(PageRequest(low=low, limit=_PAGE_JOBS, has_jobs=True))
 
 
-def _described(job: JobRecord) -> dict[str, Any]:
-    """Return the fields of a job as `--json` prints them."""
+def _described(job: JobRecord, *, can_run: bool = True) -> dict[str, Any]:
+    """Return the fields of a job as `--json` prints them.
+
+    `can_run` is False for paused jobs, a backup or a directory. Their records show only that an
+    attempt had started, and not that it still runs.
+    """
+    # Both WAITING and DELAYED mean that the job waits. They differ only in their clock.
+    state = "waiting" if job.state is JobState.DELAYED else job.state.name.lower()
+    if job.state is JobState.RUNNING and not can_run:
+        state = "started"
     arguments, effect_arguments = (
         show_value(bytes(split_call(call)[1])) if call else None
         for call in (job.call, job.effect_call)
     )
     return {
         "name": job.name,
-        # Both WAITING and DELAYED mean that the job waits. They differ only in their clock.
-        "state": "waiting" if job.state is JobState.DELAYED else job.state.name.lower(),
+        "state": state,
         "time": _time(job.time),
         "every": None,
         "failed": _time(job.failed_at) if job.state is JobState.DEAD else None,
@@ -155,7 +164,7 @@ async def operate(arguments: argparse.Namespace) -> None:
     async with open_client(arguments) as client:
         if arguments.action == "resume":
             await _send(client, Operate("resume"))
-            print_result({"paused": False}, "jobs are not paused now", raw=arguments.raw)
+            print_result({"paused": False}, "jobs are resumed", raw=arguments.raw)
             return
 
         async def change(name: str) -> None:

@@ -29,6 +29,7 @@ from typing import BinaryIO
 
 from msgspec import DecodeError
 
+from raftify.cli.options import check_backup_argument
 from raftify.cli.output import ProgressReport, print_warning
 from raftify.core.types import Entry
 from raftify.errors import Compacted, ConfigError, RejectEntry, SnapshotOutOfDate, StorageCorrupted
@@ -52,6 +53,7 @@ def rebuilt_records(path: Path, until: int | None) -> Iterator[StoreReader]:
         ConfigError: the data is not that of a `State` class, or has no state at `until`.
         StorageError: `path` cannot be read, or the temporary directory is full.
     """
+    check_backup_argument(path)
     with TemporaryDirectory(prefix="raftify-") as directory:
         builder = _Builder(Replica(Path(directory)), until)
         try:

@@ -68,8 +68,7 @@ def describe_records(arguments: argparse.Namespace) -> None:
 async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
     """Yield a function that reads pages from a cluster, a data directory or a backup."""
     source = ",".join(arguments.addresses)
-    # The parser has added a port to each host, so an argument without a colon is a path.
-    if ":" not in source or Path(source).exists():  # noqa: ASYNC240 - the loop has no other task
+    if is_source_a_path(arguments):
         with rebuilt_records(
             user_path("the source", source, absolute=False), arguments.until
         ) as reader:
@@ -84,6 +83,13 @@ async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
         raise ConfigError("--until needs a data directory or a backup")
     async with open_client(arguments) as client:
         yield query_pages(client, stale=arguments.stale)
+
+
+def is_source_a_path(arguments: argparse.Namespace) -> bool:
+    """Return True if the source is a data directory or a backup, and False for a cluster."""
+    source = ",".join(arguments.addresses)
+    # The parser has added a port to each host, so an argument without a colon is a path.
+    return ":" not in source or Path(source).exists()
 
 
 def query_pages(client: RaftServiceClient, *, stale: bool) -> ReadPage:

@@ -105,6 +105,7 @@ class LogSummary:
             False without data.
         voters: the result of `voter_sets`.
         has_diverged: the node's state has differed from that of the other members.
+        random_uid: see `Membership.random_uid`. It is empty shortly after `initialize`.
     """
 
     term: int = 0
@@ -116,6 +117,7 @@ class LogSummary:
     voters: Sequence[Sequence[LoggedMember]] = ()
     learners: Sequence[LoggedMember] = ()
     has_diverged: bool = False
+    random_uid: str = ""
 
     @classmethod
     def of(cls, path: Path) -> LogSummary:
@@ -135,6 +137,7 @@ class LogSummary:
                         voters=voter_sets(log.membership),
                         learners=_members(log.membership, log.membership.conf_state.learners),
                         has_diverged=(directory / SNAPSHOT_DIRECTORY / DIVERGED_FILE).exists(),
+                        random_uid=log.membership.random_uid,
                     )
         return cls()
 
@@ -157,12 +160,24 @@ class LogSummary:
             uid = str(values["cluster_uid"])
             is_running = values["is_running"] is not False
             has_diverged = values["has_diverged"] is not False
+            random_uid = str(values["random_uid"])
         except (ValueError, TypeError, KeyError):
             raise Rejected(
                 f"{source} is not the output of `recover --last-entry --json`, so this log is "
                 "unknown: repeat that command"
             ) from None
-        return cls(term, index, node_term, node_id, uid, is_running, voters, learners, has_diverged)
+        return cls(
+            term,
+            index,
+            node_term,
+            node_id,
+            uid,
+            is_running,
+            voters,
+            learners,
+            has_diverged,
+            random_uid,
+        )
 
 
 def _is_empty(path: Path) -> bool:

@@ -36,12 +36,19 @@ from __future__ import annotations
 import argparse
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_address, add_command, open_poller
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    check_backup_argument,
+    open_poller,
+)
 from raftify.cli.output import ProgressReport, print_result, print_warning
 from raftify.cli.repair.directory import LoggedMember, LogSummary, voter_sets
 from raftify.errors import ConfigError, DeadlineExceeded, PeerUnreachable, RaftifyError, Rejected
@@ -289,6 +296,7 @@ def _survivor(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 def _check_restore(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     """Check that a restore discards no data, and print the value for `--after-term`."""
+    check_backup_argument(arguments.path)
     logs = _read_logs(arguments.logs)
     history = _read_history(arguments.history)
     with ProgressReport() as progress:
@@ -344,22 +352,32 @@ def _check_nothing_is_newer(
         cluster = report.cluster_fingerprint
         name = names.get((cluster, report.node_id), report.address)
         found.append((name, cluster, _last_term(report), report.last_index))
-    own = fingerprint(backup.header.snapshot.membership.cluster_uid)
+    header = backup.header
+    own = fingerprint(header.snapshot.membership.cluster_uid)
+    others = {name for name, cluster, _, _ in found if cluster != own}
+    # `initialize` repeats the `cluster_uid` for equal members, but not the `random_uid`.
+    others |= {name for name, log in logs.items() if log.random_uid not in ("", header.random_uid)}
+    created = f"{datetime.fromtimestamp(header.time, UTC):%F %T} UTC"
     objections = []
-    if others := {name for name, cluster, _, _ in found if cluster != own}:
+    if others:
         objections.append(
-            f"the log of {' '.join(sorted(others))} belongs to another cluster than the backup. If "
-            "an interrupted restore has created it, only start the nodes"
+            f"the log of {' '.join(sorted(others))} belongs to another cluster than the backup of "
+            f"{created}. Check the file with `raftify-cli verify`. If the wrong file was restored "
+            "before, or the cluster was created again, the right file needs --force. If an "
+            "interrupted restore of this file has created the log, only start the nodes"
         )
-    newer = {
-        name
+    newer = [
+        (term, index, name)
         for name, _, term, index in found
-        if name not in others and (term > backup.last_term or index > backup.header.last_index)
-    }
+        if name not in others and (term > backup.last_term or index > header.last_index)
+    ]
     if newer:
+        term, index, _ = max(newer)
         objections.append(
-            f"the log of {' '.join(sorted(newer))} has entries that the backup lacks. To keep "
-            "them, let the nodes run, or use `recover` if a majority is lost"
+            f"the log of {' '.join(sorted({name for *_, name in newer}))} has entries that the "
+            f"backup lacks: the newest log ends at index {index} in term {term}, and the backup of "
+            f"{created} at index {header.last_index} in term {backup.last_term}. To keep them, let "
+            "the nodes run, or use `recover` if a majority is lost"
         )
     if objections:
         raise Rejected(". Also, ".join(objections))

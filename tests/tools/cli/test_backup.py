@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import bz2
+import gzip
 import io
 import itertools
+import lzma
 import os
 import signal
 import sys
@@ -232,6 +235,30 @@ def test_a_newer_backup_is_not_reported_as_damaged(file: Path, capsys: Capture) 
     assert (main(["verify", str(file)]), restore(file, file.parent / "data")) == (2, 2)
     assert capsys.readouterr().err.count("needs a newer release") == 2
     assert [*file.parent.iterdir()] == [file]
+
+
+@pytest.mark.parametrize(
+    ("program", "data"),
+    [
+        ("gzip", gzip.compress(sample())),
+        ("xz", lzma.compress(sample())),
+        ("bzip2", bz2.compress(sample())),
+        ("zstd", bytes.fromhex("28b52ffd240001000099e9d851")),
+    ],
+    ids=["gzip", "xz", "bzip2", "zstd"],
+)
+def test_a_compressed_backup_is_not_reported_as_damaged(
+    file: Path, capsys: Capture, program: str, data: bytes
+) -> None:
+    file.write_bytes(data)
+    assert (main(["verify", str(file)]), restore(file, file.parent / "data")) == (2, 2)
+    assert main(["jobs", "list", str(file)]) == 2
+    assert capsys.readouterr().err.count(f"compressed with {program}: unpack it first") == 3
+
+
+def test_verify_does_not_read_standard_input(capsys: Capture) -> None:
+    assert main(["verify", "-"]) == 2
+    assert "needs a file" in capsys.readouterr().err
 
 
 def test_a_pipe_is_not_reported_as_damaged(tmp_path: Path, capsys: Capture) -> None:

@@ -33,7 +33,7 @@ from raftify.cli.objects.tables import query_pages
 from raftify.errors import PermissionDenied, RaftifyError
 from raftify.objects.jobs.operation import operate_request
 from raftify.objects.jobs.steps import Survived
-from raftify.objects.store.jobs import JobRecord, Jobs
+from raftify.objects.store.jobs import JobRecord, Jobs, JobState
 from raftify.objects.store.pages import PageRequest
 from raftify.raft.transport.connection.authority import Authority
 from tests.support.cli_process import CliProcess
@@ -233,3 +233,9 @@ def test_a_name_is_quoted_for_the_shell(capsys: pytest.CaptureFixture[str]) -> N
     job = _described(JobRecord("$(reboot)", "", (0, 0), 0, "post"))
     _print_job(job, raw=False)
     assert capsys.readouterr().out.splitlines()[0].endswith(" '$(reboot)'")
+
+
+def test_a_job_that_cannot_run_is_not_shown_as_running() -> None:
+    job = JobRecord("mail", "", (0, 0), 0, "post", state=JobState.RUNNING)
+    assert _described(job)["state"] == "running"
+    assert _described(job, can_run=False)["state"] == "started"

@@ -248,8 +248,17 @@ def test_recover_asks_the_members(run: Run, nodes: Nodes, message: str) -> None:
     create_survivor(Path("data").absolute())
     code, output = run("recover data --yes", nodes)
     assert (code, message in output) == (bool(message), True)
+    assert ("becomes the only member" in output) == (not message)
     assert (LogSummary.of(Path("data")).cluster_uid == "old") == bool(message)
     assert run("recover data --yes --force", nodes)[0] == 0
+
+
+def test_recover_asks_the_members_again_after_the_confirmation(run: Run) -> None:
+    create_survivor(Path("data").absolute())
+    nodes: Nodes = {}
+    with patch("raftify.cli.commands.recover._confirm", lambda: nodes.update(member(leader_id=3))):
+        code, output = run("recover data", nodes)
+    assert (code, "has a leader" in output) == (1, True)
 
 
 def test_the_survivor_with_a_correct_state_is_preferred(run: Run) -> None:
@@ -279,6 +288,13 @@ RESTORE = "check-restore a:1 backup LOGS --history history --lost a b"
         ),
         ({}, {"a": log(1, index=6), "b": log(2, index=7)}, "log of b has entries that the backup"),
         ({}, {"a": log(1, index=6), "b": log(2, index=2, cluster_uid="x")}, "only start the nodes"),
+        # `initialize` has created the cluster again, with equal members.
+        ({}, {"a": log(1, index=2, random_uid="x"), "b": log(2, index=2)}, "wrong file was"),
+        (
+            {},
+            {"a": log(1, random_uid="old"), "b": log(2)},
+            "index 9 in term 2, and the backup of 2027-01-15 08:00:00 UTC at index 6 in term 3",
+        ),
         (node(2, leader_id=0), {"a": log(1, index=6)}, "log of b:1 has entries"),
         (
             node(2, leader_id=0),
