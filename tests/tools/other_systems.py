@@ -12,6 +12,7 @@ import fcntl
 import io
 import os
 import re
+import struct
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -43,6 +44,7 @@ _MISSING = {
     },
 }
 F_FULLFSYNC = 51
+F_OFD_SETLKW = 91
 #: The paths that were synced with F_FULLFSYNC.
 synced: set[Path] = set()
 
@@ -74,7 +76,13 @@ def pretend(system: str) -> None:
 
 
 def _change_to_macos() -> dict[str, dict[str, object]]:
-    def control(descriptor: int, command: int) -> None:
+    def control(descriptor: int, command: int, lock: bytes = b"") -> None:
+        if command == F_OFD_SETLKW:
+            # Linux has another number for this command, and another order of the fields.
+            offset, length, pid, kind, whence = struct.unpack("qqihh", lock)
+            on_linux = struct.pack("hhqqi0q", kind, whence, offset, length, pid)
+            fcntl.fcntl(descriptor, fcntl.F_OFD_SETLKW, on_linux)
+            return
         assert command == F_FULLFSYNC
         synced.add(Path(f"/proc/self/fd/{descriptor}").readlink())
 
