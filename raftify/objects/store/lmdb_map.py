@@ -30,7 +30,7 @@ from typing import Final
 
 import lmdb
 
-from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, private_opener
+from raftify.concurrency.files import FILE_MODE, LOCK_SUFFIX, private_opener, sync_file
 
 #: The maximum number of open readers in all processes.
 _MAX_READERS: Final = 4096
@@ -90,7 +90,7 @@ def can_grow(path: Path) -> bool:
             file.seek(path.stat().st_size)
             file.write(os.urandom(_PROBE_BYTES))  # a file system can compress other data
             file.flush()
-            os.fsync(file.fileno())
+            sync_file(file.fileno())
     except OSError:
         return False
     return True
