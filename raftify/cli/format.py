@@ -294,7 +294,8 @@ def _view_command(entry: Entry) -> EntryView:
             text = f"compare the {'positions' if is_position else 'states'} of the members"
             content = {"command": "compare_states"}
         case RebuildStates():
-            text, content = "build the states of the members again", {"command": "rebuild_states"}
+            text = "build the states of the members again"
+            content = {"command": "rebuild_states"}
         case CorrectState(index, digest, is_position=is_position):
             kind = "position" if is_position else "digest"
             text = f"the correct state at index {index} has {kind} {digest.hex()}"

@@ -206,7 +206,7 @@ def all_records(replica: Replica) -> dict[bytes, bytes]:
 
 
 def replace_records(replica: Replica, records: dict[bytes, bytes]) -> None:
-    """Give a member other records. They are consistent, so no check of its own store fails."""
+    """Change the records of a member. They stay consistent, so the checks of its store pass."""
     replica._fill([sorted(records.items())])
 
 

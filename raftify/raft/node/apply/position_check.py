@@ -73,7 +73,8 @@ class PositionCheck:
         """Return the highest applied index of the members that dispute an entry, or -1."""
         if self._condition.is_disputed:
             return self._state.applied
-        disputes, members = self._context.activity.disputes, self._state.membership.peers
+        disputes = self._context.activity.disputes
+        members = self._state.membership.peers
         return max((applied for i, applied in disputes.items() if i in members), default=-1)
 
     async def wait_until_confirmed(self, *, timeout: float) -> None:
@@ -93,7 +94,8 @@ class PositionCheck:
 
     async def run(self) -> None:
         """Run each check that is needed, until cancelled."""
-        state, condition = self._state, self._condition
+        state = self._state
+        condition = self._condition
         with suppress(NodeStopped):
             while True:
                 await state.wait_forever_until(
@@ -107,7 +109,8 @@ class PositionCheck:
 
     async def _check(self, term: int) -> None:
         """Compare the positions once, and confirm this leader if the result allows it."""
-        state, comparison = self._state, self._comparison
+        state = self._state
+        comparison = self._comparison
         self._condition.confirmed_term = 0
         if len(state.membership.peers) == 1 and not self._condition.is_disputed:
             self._confirm(term, state.applied)
@@ -157,7 +160,9 @@ class PositionCheck:
 
     async def _collect(self, index: int, own: bytes) -> dict[int, bytes]:
         """Return the positions at `index` by voter, as soon as a majority has the same one."""
-        state, config, comparison = self._state, self._config, self._comparison
+        state = self._state
+        config = self._config
+        comparison = self._comparison
         term = state.term
         positions = {state.node_id: own}
         others = [i for i in state.membership.conf_state.voters if i != state.node_id]

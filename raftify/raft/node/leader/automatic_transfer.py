@@ -128,7 +128,8 @@ class AutomaticTransfer:
 
     def _observe_leader(self, now: float) -> None:
         """Record the health of the leader, and the replacement of a suspect one."""
-        old, new = self._last_leader, self._state.leader_id
+        old = self._last_leader
+        new = self._state.leader_id
         if not self._health.is_suspect(old):
             self._was_healthy_at = now
         if not new or new == old:
@@ -161,7 +162,8 @@ class AutomaticTransfer:
 
     def _has_waited(self, kind: ProblemKind, since: float, now: float) -> bool:
         """Return True if the hold-down of this leader has passed. It is suspect since `since`."""
-        own_id, healthy = self._state.node_id, self._transfer.healthy_voters()
+        own_id = self._state.node_id
+        healthy = self._transfer.healthy_voters()
         hold_down = self._hold_down(now, self._moves)
         if any(self._is_far_slower(own_id, i) for i in healthy):
             short = _FAR_CALL_HOLD_DOWN if kind is ProblemKind.STATE_MACHINE else _FAR_HOLD_DOWN

@@ -129,8 +129,8 @@ class LeaderTransfer:
     def able_voters(self) -> set[int]:
         """Return the other active voters whose last health probe says that they can lead.
 
-        A leader that leaves because of its own fault uses only these. Otherwise a fault of all
-        members, such as full disks, would move the leadership in a circle.
+        A faulty leader transfers its role only to one of these voters. Otherwise a fault of all
+        members, such as full disks, would cause transfers without an end.
         """
         members = self._health.members
         return {i for i in self.active_voters() if i in members and members[i].can_lead}

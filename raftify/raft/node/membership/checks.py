@@ -377,7 +377,8 @@ def check_learner_caught_up(
     for node_id in unready_learners(change, membership, raw, activity, must_apply):
         problem, advice = "does not respond", "that the address is correct"
         if _responds(node_id, raw, activity):
-            problem, advice = "has not applied its log", "that its log shows no error"
+            problem = "has not applied its log"
+            advice = "that its log shows no error"
         raise ConfChangeRejected(
             f"the learner {label_of(membership, node_id, with_address=True)} {problem}, so it "
             f"cannot become a voter: check that it is running and {advice}, or use force=True"
