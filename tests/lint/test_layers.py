@@ -35,7 +35,7 @@ ORDER = {
 USERS = {
     "aiohttp": ["raft/transport", "coordination/etcd", "monitoring"],
     "annotationlib": ["errors/arguments.py"],  # in the standard library since Python 3.14
-    "cronsim": ["objects/state/periods.py"],
+    "cronsim": ["objects/state/jobs/periods.py"],
     "cryptography": ["raft/transport/connection"],
     "gevent": ["concurrency/greenlets.py"],
     "google": ["raft/wire", "coordination/etcd"],

@@ -66,7 +66,7 @@ ANY_WORDING = {
     "raftify/objects/state/table.py: _collect": ["str(error).removeprefix(codec.place)"],
     "raftify/raft/config/config.py: load": ["str(error).removeprefix(_ERROR_PREFIX)"],
     # These remove the colon next to an empty text.
-    "raftify/objects/values/classes.py: _run_pydantic": [
+    "raftify/objects/values/forms/classes.py: _run_pydantic": [
         """f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}".removeprefix(': ')"""
     ],
     "raftify/objects/values/methods.py: describe_error": [
@@ -81,7 +81,7 @@ OTHER_TEXTS = {
     # The lines of a log, which are counted for a column of the output.
     "benchmarks/snapshots.py: snapshots": ["path.read_text().count('took a snapshot')"],
     # The name of a function in a schema of pydantic.
-    "raftify/objects/values/hints.py: _class": ["'<function import_string ' in repr(schema)"],
+    "raftify/objects/values/forms/hints.py: _class": ["'<function import_string ' in repr(schema)"],
     # The keys of tasks.
     "raftify/raft/client/endpoints.py: _try_relay": ["'replace relay' not in self._tasks"],
     "raftify/raft/node/start/discovery.py: on_tick": ["_DNS not in self._asking"],

@@ -8,6 +8,6 @@
     operation.py    the numbers and problems for `status`, and the request of `raftify-cli jobs`
 
 A timer is a command that runs later. An effect is a function that runs outside of a transaction,
-and can use the network. Both are called jobs. `state/scheduling.py` creates the jobs, and
+and can use the network. Both are called jobs. `state/jobs/scheduling.py` creates the jobs, and
 `store/jobs.py` describes their records.
 """

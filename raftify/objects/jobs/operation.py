@@ -39,7 +39,7 @@ from raftify.errors import PermissionDenied, RaftifyError, Rejected
 from raftify.objects.jobs.steps import Operate, Survived
 from raftify.objects.prefixes import OPERATE_PREFIX
 from raftify.objects.state.definition import Definition
-from raftify.objects.state.effects import EFFECTS
+from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.store.jobs import MAX_NAME_BYTES, Jobs
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica

@@ -6,8 +6,6 @@ transaction.py  runs a command or a read, and collects the changes
 definition.py   the fields and methods of a class
 table.py        `Table`
 context.py      `context`, and the limits of a running command
-scheduling.py   the jobs that a command schedules or cancels
-effects.py      `effect`
-periods.py      `Cron`, and the times of periodic commands
+jobs/           `effect`, `Cron`, and the jobs that a command schedules or cancels
 overlay.py      uncommitted changes on top of the records
 """

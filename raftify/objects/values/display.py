@@ -25,11 +25,18 @@ from zoneinfo import ZoneInfo
 from msgspec.msgpack import Ext
 
 from raftify.errors import ConfigError, MalformedMessage
-from raftify.objects.values.classes import IGNORABLE, UNSET
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.forms import ANY, Mismatch, TypeLayout, deeper, split_pairs, wire_of
+from raftify.objects.values.forms.basic import (
+    ANY,
+    Mismatch,
+    TypeLayout,
+    deeper,
+    split_pairs,
+    wire_of,
+)
+from raftify.objects.values.forms.classes import IGNORABLE, UNSET
+from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
-from raftify.objects.values.scalars import Extension
 
 #: The number of types in the text of one field. A class is shown at each of its uses, so a small
 #: shape could otherwise have a text of gigabytes.

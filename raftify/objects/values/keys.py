@@ -44,10 +44,10 @@ from msgspec import Struct
 
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import short_repr
-from raftify.objects.values.aliases import member_names, split_alias
-from raftify.objects.values.forms import TypeLayout
-from raftify.objects.values.hints import hints_of, plain_hint
-from raftify.objects.values.scalars import real_class
+from raftify.objects.values.forms.aliases import member_names, split_alias
+from raftify.objects.values.forms.basic import TypeLayout
+from raftify.objects.values.forms.hints import hints_of, plain_hint
+from raftify.objects.values.forms.scalars import real_class
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)

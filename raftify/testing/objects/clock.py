@@ -14,9 +14,9 @@ from raftify.errors.arguments import MAX_SECONDS, signature_of
 from raftify.objects.jobs.effect_runs import call_function
 from raftify.objects.jobs.steps import EndEffect
 from raftify.objects.state.context import EFFECT_CONTEXT, Context
-from raftify.objects.state.effects import EFFECTS, EffectFailure
+from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure
+from raftify.objects.state.jobs.scheduling import check_call_size
 from raftify.objects.state.memory import DirectAccess
-from raftify.objects.state.scheduling import check_call_size
 from raftify.objects.state.state import State
 from raftify.objects.store.jobs import JobRecord, Jobs
 from raftify.objects.values.methods import describe_error, split_call

@@ -22,7 +22,7 @@ from pydantic import BaseModel, Field, SecretStr, field_validator
 
 from raftify.errors import CommandFailed, ConfigError
 from raftify.objects.state.context import context
-from raftify.objects.state.effects import EffectFailure, effect
+from raftify.objects.state.jobs.effects import EffectFailure, effect
 from raftify.objects.state.state import State, command, query
 from raftify.objects.state.table import Table
 from raftify.testing import CheckFailed, check

@@ -1,11 +1,11 @@
 """The bytes of the values for which MessagePack has no exact type, such as dates and decimals.
 
 Such a value is stored as a MessagePack extension: a code and some bytes. `Extension` has all codes,
-also those that `forms.py` uses for enums, unions and containers. A `Conversion` packs the values of
+also those that `basic.py` uses for enums, unions and containers. A `Conversion` packs the values of
 one class into these bytes, without a loss. `CONVERSIONS` has those of `Decimal`, `UUID`, `date`,
 `time`, `datetime`, `timedelta` and `bytearray`. For example, a `datetime` keeps its local time, its
 `fold` and its zone, so it returns with `ZoneInfo("Europe/Berlin")`, and not only with the same
-offset. A zone of an unknown class cannot be stored, and raises ValueError. `forms.py` checks the
+offset. A zone of an unknown class cannot be stored, and raises ValueError. `basic.py` checks the
 types of the values, and calls the conversions.
 """
 

@@ -1,7 +1,7 @@
 """Builds the form of a type hint: the tree of `Form` objects that encodes its values.
 
 A hint is a type annotation. A form checks values, and converts them to plain data for MessagePack
-(`forms.py`, `classes.py`). This module decides which types are supported: scalars, enums, literals,
+(`basic.py`, `classes.py`). This module decides which types are supported: scalars, enums, literals,
 built-in containers, dataclasses, pydantic models, named tuples, typed dicts, paths, IP addresses,
 and pydantic's URLs and secrets.
 
@@ -50,8 +50,8 @@ from types import FunctionType, NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
 
 from raftify.errors import ConfigError
-from raftify.objects.values import classes, forms
-from raftify.objects.values.aliases import (
+from raftify.objects.values.forms import basic, classes
+from raftify.objects.values.forms.aliases import (
     StoredAs,
     annotate,
     check_unique,
@@ -59,9 +59,16 @@ from raftify.objects.values.aliases import (
     member_names,
     split_alias,
 )
-from raftify.objects.values.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
-from raftify.objects.values.forms import ANY, SCALARS, Form, LimitedForm, constraints_in, limits_in
-from raftify.objects.values.scalars import Conversion, Extension, real_class, text_conversion
+from raftify.objects.values.forms.basic import (
+    ANY,
+    SCALARS,
+    Form,
+    LimitedForm,
+    constraints_in,
+    limits_in,
+)
+from raftify.objects.values.forms.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
+from raftify.objects.values.forms.scalars import Conversion, Extension, real_class, text_conversion
 
 _PYDANTIC_VERSIONS: Final = (
     "raftify supports pydantic 2.11 and later releases of pydantic 2: "
@@ -126,7 +133,7 @@ class FormBuilder:
         #: The same forms by their class and its type arguments, which need not be hashable.
         self._known: list[tuple[object, FieldsForm]] = []
         #: The hints whose forms are being built, outermost first, within the current class.
-        self._open: list[tuple[object, forms.LaterForm]] = []
+        self._open: list[tuple[object, basic.LaterForm]] = []
         #: The class whose fields are being built.
         self._owner: Any = None
 
@@ -142,7 +149,7 @@ class FormBuilder:
         for other, later in self._open:
             if other == hint:  # a recursive alias
                 return later
-        later = forms.LaterForm()
+        later = basic.LaterForm()
         self._open.append((hint, later))
         later.target = self._union(hint, place)
         self._open.pop()
@@ -160,7 +167,7 @@ class FormBuilder:
             form = self._single(option, place)
             # With this setting, a pydantic model holds the value of an enum instead of its member.
             allows_values = getattr(self._owner, "model_config", {}).get("use_enum_values")
-            if allows_values and isinstance(form, forms.EnumForm):
+            if allows_values and isinstance(form, basic.EnumForm):
                 for member in option:
                     literals.setdefault(type(member.value), []).append(member.value)
             if self.purpose is Purpose.ARGUMENT:
@@ -176,7 +183,7 @@ class FormBuilder:
         tagged = _with_tags(_without_repetitions(members), place)
         if len(tagged) == 1:
             return tagged[0][1]
-        return forms.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
+        return basic.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
 
     def _check_constraints(self, notes: tuple[Any, ...], place: str) -> None:
         """Refuse metadata of an argument that would have no effect."""
@@ -201,15 +208,15 @@ class FormBuilder:
         if scalar := SCALARS.get(real_class(kind)):
             return scalar
         if issubclass(kind, Enum):
-            return forms.EnumForm(kind, member_names(kind), class_name(kind))
+            return basic.EnumForm(kind, member_names(kind), class_name(kind))
         if kind is tuple and hasattr(hint, "__args__") and arguments[1:] != (...,):
-            return forms.TupleForm(*(self.form(part, place) for part in arguments))
+            return basic.TupleForm(*(self.form(part, place) for part in arguments))
         if kind in (list, tuple, set, frozenset, deque):
-            return forms.ItemsForm(kind, self.form(arguments[0] if arguments else Any, place))
+            return basic.ItemsForm(kind, self.form(arguments[0] if arguments else Any, place))
         if kind in (dict, OrderedDict, Counter):
             parts: list[Any] = [*arguments] or [Any]
             key, value = [*parts, int if kind is Counter else Any][:2]
-            return forms.DictForm(kind, self.form(key, place), self.form(value, place))
+            return basic.DictForm(kind, self.form(key, place), self.form(value, place))
         return _library_class(kind) or self._class(kind, arguments, place)
 
     def _class(self, kind: Any, arguments: tuple[Any, ...], place: str) -> Form:
@@ -350,10 +357,10 @@ def _literal(kind: type, values: list[Any], place: str) -> Form:
     """Return the form for those values of a `Literal` that have the class `kind`."""
     if issubclass(kind, Enum):
         members = {name: member for name, member in member_names(kind).items() if member in values}
-        return forms.EnumForm(kind, members, class_name(kind))
+        return basic.EnumForm(kind, members, class_name(kind))
     if kind not in SCALARS:
         raise _unsupported(kind, place)
-    return SCALARS[kind] if kind is NoneType else forms.LiteralForm(SCALARS[kind], values)
+    return SCALARS[kind] if kind is NoneType else basic.LiteralForm(SCALARS[kind], values)
 
 
 def _without_repetitions(members: list[tuple[str | None, Form]]) -> list[tuple[str | None, Form]]:
@@ -373,7 +380,7 @@ def _merged(wide: Form, members: list[tuple[str | None, Form]]) -> Form:
     """Return the form that replaces `members`. It is `wide` with the limits of the members."""
     parts = [form for _, form in members]
     has_limits = any(isinstance(form, LimitedForm) for form in parts)
-    return forms.MergedLimitsForm(wide, parts) if has_limits else wide
+    return basic.MergedLimitsForm(wide, parts) if has_limits else wide
 
 
 def _with_tags(members: list[tuple[str | None, Form]], place: str) -> list[tuple[str, Form]]:
@@ -410,10 +417,10 @@ def _library_class(kind: Any) -> Form | None:
     name = kind.__name__
     if _is_from(kind, "pathlib") and issubclass(kind, PurePath):
         concrete = type(kind()) if kind in (Path, PurePath) else kind
-        return forms.ExtensionForm(concrete, text_conversion(kind), name)
+        return basic.ExtensionForm(concrete, text_conversion(kind), name)
     is_pydantic = _is_from(kind, "pydantic") or _is_from(kind, "pydantic_core")
     if _is_from(kind, "ipaddress") or (is_pydantic and name.endswith(("Url", "Dsn"))):
-        return forms.ExtensionForm(kind, text_conversion(kind))
+        return basic.ExtensionForm(kind, text_conversion(kind))
     if is_pydantic and name in ("SecretStr", "SecretBytes"):
         is_text = name == "SecretStr"
 
@@ -426,7 +433,7 @@ def _library_class(kind: Any) -> Form | None:
         def unpack(data: bytes) -> object:
             return kind(data.decode() if is_text else data)
 
-        return forms.ExtensionForm(kind, Conversion(Extension.SECRET, pack, unpack))
+        return basic.ExtensionForm(kind, Conversion(Extension.SECRET, pack, unpack))
     return None
 
 

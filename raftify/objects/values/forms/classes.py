@@ -1,7 +1,7 @@
 """Forms of values with named fields: dataclasses, pydantic models, named tuples and typed dicts.
 
 A form checks the values of one type, and converts them to plain data for MessagePack and back
-(`forms.py`). Here the plain data is a map from the stored names of the fields to their values. The
+(`basic.py`). Here the plain data is a map from the stored names of the fields to their values. The
 arguments of a call use such a form, too. `hints.py` finds the fields of a class.
 
 A decoded instance is built without its constructor. `__post_init__` and validators have run when it
@@ -47,9 +47,8 @@ from msgspec.msgpack import Ext
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import signature_of
-from raftify.objects.values.aliases import class_name
-from raftify.objects.values.budget import BUDGET
-from raftify.objects.values.forms import (
+from raftify.objects.values.forms.aliases import class_name
+from raftify.objects.values.forms.basic import (
     IS_STORED,
     MAX_INT,
     MIN_INT,
@@ -61,7 +60,8 @@ from raftify.objects.values.forms import (
     pack,
     wire_of,
 )
-from raftify.objects.values.scalars import Extension
+from raftify.objects.values.forms.budget import BUDGET
+from raftify.objects.values.forms.scalars import Extension
 
 MISSING: Final[Any] = object()
 #: A key of the map that is not a field. It lists the fields of a pydantic model that are not in

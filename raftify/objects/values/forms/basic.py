@@ -50,8 +50,8 @@ from msgspec import Struct, msgpack
 from msgspec.msgpack import Ext
 
 from raftify.errors.arguments import short_repr
-from raftify.objects.values.budget import BUDGET
-from raftify.objects.values.scalars import (
+from raftify.objects.values.forms.budget import BUDGET
+from raftify.objects.values.forms.scalars import (
     CONVERSIONS,
     Conversion,
     Extension,

@@ -7,7 +7,7 @@ dict takes quadratic time. Such C code holds the GIL, so no time limit stops it.
 
 So `methods.py` gives the arguments of one call an `ArgumentBudget`. It allows 250,000 items and
 fields, and limits the size of numbers and the keys of sets and dicts. `check_bytes` scans the
-MessagePack data before any object is built. The decoders (`forms.py`, `classes.py`) then find the
+MessagePack data before any object is built. The decoders (`basic.py`, `classes.py`) then find the
 budget in `BUDGET`. They spend from it for each default that they fill in, and before they build a
 set or a dict. They also check the exponent of each `Decimal`.
 
@@ -36,7 +36,7 @@ from typing import Any, Final
 from msgspec import msgpack
 
 from raftify.messagepack import measure
-from raftify.objects.values.scalars import Extension
+from raftify.objects.values.forms.scalars import Extension
 
 #: Arguments up to this size cannot cause much work, so their bytes are not scanned. They need a
 #: budget only if they can contain a `Decimal`.

@@ -46,7 +46,7 @@ from msgspec import structs
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
-from raftify.objects.state.effects import EffectFunction, method_for_job
+from raftify.objects.state.jobs.effects import EffectFunction, method_for_job
 from raftify.objects.store.jobs import MAX_NAME_BYTES, PERIODIC_PREFIX, JobRecord, Jobs, JobState
 from raftify.objects.values.methods import Method
 

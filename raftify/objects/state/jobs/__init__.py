@@ -1,0 +1,6 @@
+"""What a program uses to declare and schedule jobs. `objects/jobs/` runs them.
+
+scheduling.py  the jobs that a command schedules or cancels
+effects.py     `effect`
+periods.py     `Cron`, and the times of periodic commands
+"""
