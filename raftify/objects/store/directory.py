@@ -207,7 +207,7 @@ class RecordDirectory:
         with closing(records):
             records.check()
         # A reader or the background sync can have found damage until the file was closed.
-        if records.is_damaged:
+        if records.damage:
             return
         file = records.path
         length_bytes = records.length_bytes

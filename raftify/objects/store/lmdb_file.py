@@ -122,7 +122,8 @@ class LmdbRecords:
         self.summary = summary or Summary()
         #: Receives the description of the damage, before StorageCorrupted is raised.
         self.on_damage: Callable[[str], None] | None = None
-        self.is_damaged = False
+        #: The first damage that was found in this file, or "". It never ends.
+        self.damage = ""
         self._is_readonly = readonly
         #: A write waits for the end of the open readers, because the memory map must grow.
         self._refuses_readers = False
@@ -349,7 +350,7 @@ class LmdbRecords:
 
     def _unusable(self, text: str) -> StorageCorrupted:
         """Like `damaged`, but `text` is the whole message."""
-        self.is_damaged = True
+        self.damage = self.damage or text
         if (report := self.on_damage) is not None:
             report(text)
         return StorageCorrupted(text)
