@@ -60,6 +60,22 @@ async def test_with_all_disks_full_the_leader_stays_and_refuses_calls_at_once(
     assert leader.raft.metrics().term == term
 
 
+@replicated(Bank, size=1)
+async def test_a_refusal_names_the_limit_that_the_records_have_reached(members: Members) -> None:
+    (node,) = await members.roles()
+    await members.call(node, Bank.deposit, "ann")
+    node.machine.records.write = Mock(side_effect=StorageFull("increase the limit `ulimit -v`"))
+    committed = asyncio.create_task(members.call(node, Bank.deposit, "ann"))
+    await members.cluster.until(lambda: bool(node.machine.lack_of_space))
+    calls: list[Any] = [(members.call, Bank.deposit), (members.read, Bank.balance)]
+    for call, method in calls:
+        with pytest.raises(QuotaExceeded, match="ulimit -v") as refusal:
+            await call(node, method, "ann")
+        assert "disk" not in str(refusal.value)
+    free([node])
+    assert await committed == 2
+
+
 @replicated(Bank, raft_config=FEW_HEARTBEATS)
 async def test_ready_waits_until_there_is_space(members: Members) -> None:
     leader, follower, _ = await members.roles()

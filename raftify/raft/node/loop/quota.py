@@ -348,8 +348,12 @@ class StorageQuota:
     def check(self, size: int, count: int, *, use_reserve: bool = False) -> None:
         """Raise QuotaExceeded unless this leader and a quorum have space for `count` entries."""
         raw, own_id = self._raw, self._context.state.node_id
-        if self._is_apply_waiting:
-            raise self._exceeded({own_id}, "free disk space")
+        if self._persistent is not None and (cause := self._persistent.lack_of_space):
+            # Only the state machine knows whether its disk is full, or the process is at a limit.
+            raise QuotaExceeded(
+                f"{self._context.state.label} has no space to apply a committed entry, so nothing "
+                f"was appended. Retry when this is resolved: {cause}"
+            )
         size += count * _ENTRY_OVERHEAD
         space = 0 if self._is_full else self._available
         if size > (self._available_with_reserve if use_reserve else space):
