@@ -153,6 +153,28 @@ async def test_an_urgent_proposal_passes_the_waiting_ones(
 
 
 @pytest.mark.real
+async def test_one_process_fills_neither_the_share_of_its_name_nor_the_queue_of_a_follower(
+    machines: Machines,
+) -> None:
+    """Both are parts of `max_send_queue_bytes`: the first a half, and the second all of it."""
+    one = await machines.start(1, config=Config(max_send_queue_bytes=8 * MIB))
+    pending: list[asyncio.Future[bytes]] = []
+    one.node.on_propose = lambda _, future: pending.append(future)
+    clients = [connect(one.address, Config()) for _ in range(3)]
+    waiting = [client.propose(bytes(MIB), timeout=PATIENCE) for client in clients * 4]
+    await until(lambda: len(pending) >= 2)
+    for client in clients * 3:  # the node has time to read further batches
+        await client.get_peers(timeout=PATIENCE)
+    assert len(pending) == 2
+
+    one.node.on_propose = lambda _, future: future.set_result(b"done")
+    for future in pending:
+        future.set_result(b"done")
+    assert await asyncio.gather(*waiting) == [b"done"] * 12
+    await asyncio.gather(*(client.close() for client in clients))
+
+
+@pytest.mark.real
 async def test_an_urgent_stream_without_a_share_has_one_small_batch_at_a_time(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,7 +17,9 @@ A stream must not use unlimited memory or time. It stops reading while it has 4,
 `Config.max_send_queue_bytes` without a sent result, and gRPC's flow control then slows the caller
 down. A large batch is passed on in parts of 256 items, which are treated as separate batches. A
 part also waits while its client has its share of the unfinished proposals, which is at most 4,096
-on all streams. A result that is too large for a message becomes OutcomeUnknown.
+on all streams, or while those of its process have a quarter of `Config.max_send_queue_bytes`. So
+one process fills neither the queue in which a follower forwards, nor the share that its name has in
+a `Service`. A result that is too large for a message becomes OutcomeUnknown.
 
 A client also has a share of the node's budget of bytes (`budget/accounts.py`) and of its time
 (`budget/slices.py`). Reading pauses while the client holds a quarter of the budget. If the client
@@ -79,6 +81,8 @@ _PARSED_BYTES: Final = 96
 _MAX_RESULTS: Final = 256
 #: Seconds for which finished results can wait for the last proposal of their batch.
 _BATCH_WAIT: Final = 0.05
+#: The resource of the budget that counts the data of a caller's unfinished proposals.
+_PROPOSAL_BYTES: Final = "proposal bytes"
 
 #: The request id of a proposal, the size of its data, and the future of its result.
 _Request = tuple[int, int, asyncio.Future[bytes]]
@@ -200,7 +204,7 @@ class ProposeSession:
         if not self._has_preference:
             await call.wait_for_room()
             return
-        while self._pending and (call.holds_much() or not call.may_propose(MAX_PENDING)):
+        while self._pending and (call.holds_much() or not self._may_propose()):
             self._capacity.clear()
             await self._capacity.wait()
 
@@ -224,7 +228,7 @@ class ProposeSession:
     async def _start(self, items: Sequence[pb.ProposeItem], size: int) -> None:
         """Pass on a batch in parts of `_STEP` items. A waiting batch counts with `size` bytes."""
         call = self._call
-        if len(items) <= _STEP and call.may_propose(MAX_PENDING):
+        if len(items) <= _STEP and self._may_propose():
             size = 0  # the batch does not wait
         call.add(size)
         try:
@@ -234,7 +238,7 @@ class ProposeSession:
                     await call.wait_for_slice()
                 # A caller without room does not wait here, because its batch would stay in memory.
                 # `_submit` refuses the items instead.
-                while not (call.may_propose(MAX_PENDING) or self._has_preference) and call.has_room:
+                while not (self._may_propose() or self._has_preference) and call.has_room:
                     await call.wait_for_progress()
                 if call.is_far_above_share and not self._is_member:
                     # End the stream, because even an error for each item would need memory.
@@ -242,6 +246,11 @@ class ProposeSession:
                 self._submit(items[begin : begin + _STEP])
         finally:
             call.add(-size)
+
+    def _may_propose(self) -> bool:
+        """Return True if the unfinished proposals of the caller allow further ones."""
+        size = self._call.account.used[_PROPOSAL_BYTES]
+        return size * 4 < self._max_bytes and self._call.may_propose(MAX_PENDING)
 
     async def _wait_for_capacity(self) -> None:
         while self._pending >= MAX_PENDING or self._pending_bytes > self._max_bytes:
@@ -285,6 +294,7 @@ class ProposeSession:
             size += len(data)
         self._count(len(requests), size)
         self._call.count("proposals", len(requests))
+        self._call.count(_PROPOSAL_BYTES, size)
         # The entries of a batch are usually applied together.
         timer = future.get_loop().call_later(_BATCH_WAIT, self._end_batch, future)
         self._batches[future] = (requests, timer)
@@ -303,6 +313,7 @@ class ProposeSession:
     def _collect(self, requests: list[_Request], _done: object = None) -> None:
         """Queue the results of the finished `requests`. Give each other request a callback."""
         change, before = 0, len(self._results)
+        finished_bytes = 0
         for request in requests:
             request_id, size, future = request
             result: object
@@ -324,14 +335,15 @@ class ProposeSession:
                 self._count(0, len(result))
             else:
                 result = self._call.refusal(has_effect=True)
-            change -= size
+            finished_bytes += size
             if isinstance(result, bytes):
                 self._results.append((request_id, result))
             else:
                 assert isinstance(result, BaseException)
                 self._results.append((request_id, error_to_wire(result)))
                 self._calls.count(result)
-        self._count(0, change)
+        self._count(0, change - finished_bytes)
+        self._call.count(_PROPOSAL_BYTES, -finished_bytes)
         self._call.end_proposals(len(self._results) - before)
         self._results_ready.set()
         if self._has_ended:
