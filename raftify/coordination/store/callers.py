@@ -9,8 +9,8 @@ takes the unbound method and its arguments, and type checkers verify both::
 `StoreCaller` encodes them with `protocol.py`. It proposes commands through a `Session`, so a retry
 after a change of the leader does not run a command twice. Its reads are linearizable, and an error
 of the store's method is raised in the caller. `set_limit` sends an administrator's request to
-`settings.py`. The renewals of leases use a second, urgent session. So they wait neither behind the
-other commands of this process, nor behind those of the clients that a member serves.
+`settings.py`. The renewals of leases use a second, urgent session, so they pass the waiting
+commands of all callers. So does `expire`, because a flood must not keep the lock of a dead holder.
 
 `MemberCaller` is for the process of a member, where the etcd API and the watches read much data.
 Its `read` encodes nothing. It registers a function in the state machine under a secret key, and
@@ -51,7 +51,7 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 _COMMANDS: Final = {method.name: method for method in COMMANDS.values()}
-_RENEWALS: Final = frozenset({"renew", "renew_leases"})
+_URGENT: Final = frozenset({"renew", "renew_leases", "expire"})
 (_SET_LIMIT,) = SETTINGS.values()
 _QUERIES: Final = {method.name: method for method in QUERIES.values()}
 
@@ -83,7 +83,7 @@ class StoreCaller:
         """
         method = _COMMANDS[command.__name__]
         request = method.encode_request(args, kw)
-        session = self._renewals if method.name in _RENEWALS else self._session
+        session = self._renewals if method.name in _URGENT else self._session
         try:
             response = await session.propose(request, timeout=self._timeout)
         except RejectEntry as error:
