@@ -12,18 +12,18 @@ are kept, because the lost leader may have acknowledged them.
 The command also accepts a copied directory. If a node has already moved the copied log to `old-N`
 and has no entries since, the command shows that log, and moves it back after the confirmation.
 
-The command asks the members in the log (`check_members`) before it describes the recovery, so that
-a refusal does not look like a success. It asks them again after the confirmation. A member that
-does not answer counts as lost, so a stopped node with a newer log is not found. For that,
-`survivor` (`repair/new_cluster.py`) compares the logs of all machines. Its input comes from
-`recover --last-entry`, which only prints a `LogSummary`.
+The command checks the data, and asks the members in the log (`check_members`), before it describes
+the recovery, so that a refusal does not look like a success. It asks them again after the
+confirmation. A member that does not answer counts as lost, so a stopped node with a newer log is
+not found. For that, `survivor` (`repair/new_cluster.py`) compares the logs of all machines. Its
+input comes from `recover --last-entry`, which only prints a `LogSummary`.
 
 Invariants:
 
 - The log of a running node is never recovered, because that node has locked the directory.
 - No log is moved and no cluster is created without the answer "yes" or the option `--yes`.
 - Without `--force`, no cluster is created if a member has a leader or a newer log, if a member
-  refuses to answer, or if `RecordStorage.recover` finds the data wrong or damaged.
+  refuses to answer, or if `check_recoverable` finds the data wrong or damaged.
 - The command can be repeated, also after a crash.
 - The file `CONFLICT`, which prevents the start of `serve`, is deleted only after the recovery.
 """
@@ -56,11 +56,14 @@ from raftify.raft.storage.records.directory import (
     CONFLICT_FILE,
     LOCK_FILE,
     ROCKSDB_NAME,
+    SNAPSHOT_DIRECTORY,
     DirectoryLock,
     has_log_set_aside,
     take_back_log,
 )
 from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.storage.recoverable import diverged_error
+from raftify.raft.storage.restart_files import DIVERGED_FILE
 
 #: The operator reads this text before the confirmation.
 _EXPLANATION: Final = (
@@ -127,6 +130,7 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         index = storage.last_index()
         check = partial(check_members, arguments, storage.membership(), storage.term(index), index)
         if not arguments.force:
+            storage.check_recoverable()
             check()
         if not old:
             if not arguments.raw:
@@ -135,7 +139,7 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
                 _confirm()
                 if not arguments.force:
                     check()  # the confirmation can take long, and a member can start meanwhile
-        storage.recover(address, force=arguments.force)
+        storage.recover(address, force=True)  # the data is checked, and the directory is locked
         # This log now defines the cluster, so it no longer contradicts the log of a leader.
         (path / CONFLICT_FILE).unlink(missing_ok=True)
         after = _describe_storage(storage)
@@ -182,6 +186,8 @@ def _ask_about_log_set_aside(arguments: argparse.Namespace, old: Path) -> None:
     try:
         if _log_to_take_back(arguments.path) != old:
             raise Rejected(f"a node has just written to {arguments.path}: repeat the command")
+        if not arguments.force and (old / SNAPSHOT_DIRECTORY / DIVERGED_FILE).exists():
+            raise diverged_error(old / SNAPSHOT_DIRECTORY)
         if not arguments.raw:
             try:
                 with LogReader.open(old) as reader:

@@ -280,10 +280,24 @@ def test_wrong_data_is_recovered_only_with_force(
     copy = shutil.copytree(original, tmp_path / "copy")
     (copy / "snapshots" / name).write_bytes(b"other")
     assert main(["recover", str(copy), "--yes"]) == EXIT_USAGE
-    assert message in capsys.readouterr().err
+    out, err = capsys.readouterr()
+    assert message in err
+    assert out == ""  # the consequences of a recovery would look like a success
     summary = LogSummary.of(copy)
     assert (summary.cluster_uid, summary.has_diverged) == ("old", name == "DIVERGED")
     assert recover_json(capsys, copy, "--force")["predecessor_uids"] == ["old"]
+
+
+def test_a_diverged_log_is_not_moved_back(tmp_path: Path, capsys: Capture) -> None:
+    create_survivor(tmp_path)
+    (tmp_path / "snapshots" / "DIVERGED").touch()
+    set_aside_log(tmp_path)
+    open_storage(tmp_path).close()
+    assert main(["recover", str(tmp_path), "--yes"]) == EXIT_USAGE
+    out, err = capsys.readouterr()
+    assert "has differed from that of the other members" in err
+    assert out == ""
+    assert has_log_set_aside(tmp_path)
 
 
 def test_the_command_can_be_repeated_after_a_crash(

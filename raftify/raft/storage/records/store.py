@@ -426,6 +426,10 @@ class RecordStorage(StableStorage):
             self._commit(LogChange(view.state), meta)
             self._store_ids = store_ids
 
+    def check_recoverable(self) -> None:
+        """Raise StorageError if the data is wrong or damaged, so that `recover` would refuse it."""
+        check_recoverable(self, self._files, was_copied=self._was_copied)
+
     def recover(self, address: str = "", *, force: bool = False, now: float | None = None) -> None:
         """Continue the cluster with this node as its only member, in one transaction.
 
@@ -453,7 +457,7 @@ class RecordStorage(StableStorage):
             if self._was_copied:
                 identity = replace(identity, store_id=self._files.make_id(16))
             if not force:
-                check_recoverable(self, self._files, was_copied=self._was_copied)
+                self.check_recoverable()
             own = recovered_peer(view.state.membership, identity, address)
             last_term = self.term(view.state.last_index)
             entries = self._entries_with_high_terms()
