@@ -474,7 +474,8 @@ class DiscoveryAnswer:
         leader_id: id of the leader, or 0.
         leader_address: address of the leader, or an empty string.
         membership: empty if the node has received none.
-        is_unused: the node's cluster was recovered or restored, and has had no leader yet.
+        is_yielding: the node's cluster was recovered or restored, and the old members may continue.
+            It has had no leader yet, or it has found a leader of the old cluster.
 
     Store ids are replaced by their fingerprints, unless a new member needs its first membership.
     """
@@ -486,7 +487,7 @@ class DiscoveryAnswer:
     leader_id: int = 0
     leader_address: str = ""
     membership: Membership = field(default_factory=Membership)
-    is_unused: bool = False
+    is_yielding: bool = False
 
 
 class Address(str):

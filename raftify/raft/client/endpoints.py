@@ -29,7 +29,7 @@ Invariants:
 - The client belongs to the cluster of the first member that answers with the wanted `cluster_id`,
   if one was given. It sends the name and the unique id of this cluster with each later call, and
   nodes of other clusters reject the call. It changes only to a *successor* that has a leader, if a
-  search finds no leader in its own cluster. A successor was recovered or restored from the client's
+  search finds no member of its own cluster. A successor was recovered or restored from the client's
   cluster, or from a common ancestor and with a higher term.
 - The connection to a silent leader is not closed because of its silence alone. Another leader must
   have a quorum.
@@ -479,13 +479,15 @@ class EndpointTracker:
         pending, so a late answer still counts. The next search asks the nodes that have answered
         again, because one of them may have been elected meanwhile.
 
-        If no node says that it leads, try the followers as relays. If no node even names a leader,
-        change to a recovered cluster, if one has answered.
+        If no node says that it leads, try the followers as relays. If no member answers, and no
+        node names a leader, change to a recovered cluster, if one has answered. A member without a
+        leader prevents that, because its cluster can be in an election, and can have newer data.
         """
         asked: dict[asyncio.Task[object], str] = {}
         waiting: set[asyncio.Task[object]] = set()
         followers: dict[str, str] = {}  # with the address of their leader
-        has_answer = has_leader = False
+        has_answer = False
+        may_work = False  # the client's cluster
 
         def ask_new(addresses: Iterable[str]) -> None:
             for address in addresses:
@@ -507,7 +509,7 @@ class EndpointTracker:
             for question in sorted(done, key=lambda task: task.get_name()):
                 if isinstance(view := question.result(), ClusterView):
                     has_answer = True
-                    has_leader = has_leader or view.leader_id != 0
+                    may_work = may_work or bool(view.leader_id or view.membership.cluster_uid)
                     if view.leader_id not in (0, view.node_id):
                         followers[asked[question]] = view.leader_address
                     ask_new((*self.addresses(), *_readable(view.leader_address)))
@@ -516,7 +518,7 @@ class EndpointTracker:
             for address, leader in followers.items():
                 if self._may_be_unreachable(leader) and f"relay {address}" not in self._tasks:
                     self._start(f"relay {address}", self._try_relay(address))
-            if not has_leader:
+            if not may_work:
                 self._follow_recovery()
 
     async def ask(self, address: str, timeout: float) -> ClusterView | None:

@@ -490,7 +490,7 @@ class DiscoverRequest(_message.Message):
     def __init__(self, address: _Optional[str] = ..., cluster_uid: _Optional[str] = ..., store_id: _Optional[str] = ...) -> None: ...
 
 class DiscoverResponse(_message.Message):
-    __slots__ = ("process_id", "node", "is_new", "planned_uid", "leader_id", "leader_address", "membership", "is_unused")
+    __slots__ = ("process_id", "node", "is_new", "planned_uid", "leader_id", "leader_address", "membership", "is_yielding")
     PROCESS_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     IS_NEW_FIELD_NUMBER: _ClassVar[int]
@@ -498,7 +498,7 @@ class DiscoverResponse(_message.Message):
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     MEMBERSHIP_FIELD_NUMBER: _ClassVar[int]
-    IS_UNUSED_FIELD_NUMBER: _ClassVar[int]
+    IS_YIELDING_FIELD_NUMBER: _ClassVar[int]
     process_id: str
     node: Peer
     is_new: bool
@@ -506,8 +506,8 @@ class DiscoverResponse(_message.Message):
     leader_id: int
     leader_address: str
     membership: Membership
-    is_unused: bool
-    def __init__(self, process_id: _Optional[str] = ..., node: _Optional[_Union[Peer, _Mapping]] = ..., is_new: bool = ..., planned_uid: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., is_unused: bool = ...) -> None: ...
+    is_yielding: bool
+    def __init__(self, process_id: _Optional[str] = ..., node: _Optional[_Union[Peer, _Mapping]] = ..., is_new: bool = ..., planned_uid: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., is_yielding: bool = ...) -> None: ...
 
 class SetPeersRequest(_message.Message):
     __slots__ = ("peers", "timeout_ms")

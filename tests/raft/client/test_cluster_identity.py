@@ -223,6 +223,30 @@ async def test_a_client_does_not_follow_while_its_cluster_has_a_leader() -> None
         assert cluster.nodes[3].applied == [b"3"]
 
 
+@simulated(invariants=False)
+async def test_a_client_does_not_follow_during_an_election(
+    cluster: SimulatedCluster[Tally],
+) -> None:
+    """The recovered node leads, because it cannot reach the others. The client reaches all."""
+    recovered, *others = cluster.nodes.values()
+    async with cluster.client(timeout=60) as client:
+        await client.propose(b"before")
+        await cluster.converge()
+        recovered.crash()
+        await client.session().propose(b"acknowledged")
+        for node in others:
+            cluster.network.cut(recovered.name, node.name, both_ways=True)
+        recover(recovered)
+        recovered.start()
+        await cluster.until(lambda: recovered.leads)
+        leader = next(node for node in others if node.leads)
+        await leader.stop()
+        with pytest.raises((NoLeader, DeadlineExceeded)):
+            await client.read_index(timeout=5)
+        leader.start()
+        assert await client.propose(b"acknowledged") == b"acknowledged:2"
+
+
 @virtual_time
 async def test_a_client_does_not_follow_to_a_new_address() -> None:
     """An operator copied a directory to a test machine, and ran `recover` there."""

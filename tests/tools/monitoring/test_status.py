@@ -311,8 +311,8 @@ def test_a_member_that_was_recovered_by_mistake_is_one_problem(seed: str) -> Non
     for address in ("n:3", seed):
         observed.record(address, report(3, cluster_fingerprint="b"), 0)
     (text,) = texts(observed)
-    assert "stop that node, and start it with an empty directory" in text
-    assert text.endswith("stop the old members instead")
+    assert "stop that node, run `raftify-cli set-aside DATA_DIR` there" in text
+    assert text.endswith("do that with the old members instead")
 
 
 def texts(observed: Observations) -> list[str]:

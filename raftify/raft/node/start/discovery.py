@@ -155,6 +155,9 @@ class Discovery:
         #: The configured addresses. DNS names are replaced by their addresses if `initial_size` is
         #: set.
         self.addresses: tuple[str, ...] = settings.addresses
+        #: The UIDs of the predecessors that were found with a leader, and still answer. `Rivals`
+        #: sets them.
+        self.working_predecessors: set[str] = set()
 
     # -- answers ----------------------------------------------------------------------------
 
@@ -184,7 +187,7 @@ class Discovery:
             leader_id=state.leader_id,
             leader_address=state.leader_address,
             membership=membership,
-            is_unused=self.is_unused(),
+            is_yielding=self.is_unused() or bool(self.working_predecessors),
         )
 
     def has_this_machine(self, answer: DiscoveryAnswer) -> bool:

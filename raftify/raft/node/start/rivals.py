@@ -9,7 +9,9 @@ Another cluster *claims* this node if it has a member with this machine's name o
 this node's cluster was recovered from it (a *predecessor*). Such a cluster is a *rival* if at least
 as many nodes answer for it as for this node's cluster. This node counts itself, and as the leader
 it counts its active members instead of their answers. A node with a rival steps down, and does not
-campaign. Any other claim only causes an error in the log. A cluster without a claim is ignored.
+campaign. A predecessor that was found with a leader is a rival with any number of nodes, until none
+of them answers, because its members do not stop. Any other claim only causes an error in the log. A
+cluster without a claim is ignored.
 
 Example: node a of the cluster {a, b, c} starts without its disk while b and c are down. It lists
 only itself, and creates the cluster {a}. Then b and c return, and call a. Two nodes answer for the
@@ -26,14 +28,17 @@ Invariants:
   another cluster, if its settings have addresses or if it was just recovered.
 - A node may lead again when the other cluster is no longer a rival. The only voter of a cluster may
   not until its restart, unless the rival was a predecessor.
-- The node stops with an error if its cluster is the predecessor of a cluster that answers at the
-  address of a member, and that has had a leader. Before that, the new cluster has no writes, and
-  can be a mistake: the old members continue, and are its rival until an operator stops them.
+- The node stops with an error if a cluster that was recovered from its own (a *successor*) answers
+  at the address of a member. A recovery can be a mistake, so there are three exceptions: this node
+  has had a leader in the last 10 s, the successor has had no leader yet, or the successor has found
+  a leader of this cluster. The last one lets a member restart. The old members then continue, and
+  are the rival of the successor until an operator stops one of the two clusters.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from raftify.errors import PeerRejected, RaftifyError
@@ -45,6 +50,9 @@ from raftify.raft.peers import DiscoveryAnswer
 #: The value of `NodeState.rival_uid` while the only voter of a cluster listens for calls after its
 #: start. Like the UID of a rival, it keeps the node from campaigning.
 _UNKNOWN: Final = "unknown"
+#: Seconds after its last contact with a leader in which a node does not stop for a successor. An
+#: election must not end a working cluster.
+_ELECTION_SECONDS: Final = 10.0
 
 
 class Rivals:
@@ -70,8 +78,10 @@ class Rivals:
         self._on_failed = on_failed
         #: The UIDs of other clusters that were reported, but do not stop this node from leading.
         self._reported_clusters: set[str] = set()
-        #: The UID of the last reported cluster that was recovered from this one, but is unused.
+        #: The UID of the last reported cluster that was recovered from this one.
         self._reported_successor = ""
+        #: The time of the event loop until which this node's cluster counts as working.
+        self._works_until = 0.0
         is_alone = state.membership.conf_state.voters == (state.node_id,)
         if is_alone and (settings.addresses or discovery.is_unused()):
             state.rival_uid = _UNKNOWN
@@ -87,6 +97,8 @@ class Rivals:
             has_listened: the node has run long enough for the members of another cluster to call.
         """
         state, own_uid = self._state, self._state.cluster_uid
+        if self._discovery.has_leader():
+            self._works_until = asyncio.get_running_loop().time() + _ELECTION_SECONDS
         has_others = any(a.membership.cluster_uid not in ("", own_uid) for a in answers.values())
         has_work = has_others or state.rival_uid or self._reported_clusters
         if not has_work or not state.membership.member_ids():
@@ -112,7 +124,9 @@ class Rivals:
             is_inactive = self._context.activity.is_inactive
             supporters = sum(not is_inactive(node_id) for node_id in state.membership.peers)
         credible = sorted(claiming & self._credible_clusters(answers))
-        rival = next((uid for uid in credible if len(nodes[uid]) >= supporters), "")
+        working = self._update_working_predecessors(answers, credible)
+        rivals = (uid for uid in credible if uid in working or len(nodes[uid]) >= supporters)
+        rival = next(rivals, "")
         reported, self._reported_clusters = self._reported_clusters, claiming - {rival}
         for uid in sorted(self._reported_clusters - reported):
             self._report(uid, answers, is_rival=False)
@@ -132,6 +146,16 @@ class Rivals:
         if rival and state.is_leader:
             self._context.queue.put_call(self._context.raw.step_down)
 
+    def _update_working_predecessors(
+        self, answers: Mapping[str, DiscoveryAnswer], credible: Sequence[str]
+    ) -> set[str]:
+        """Update and return `Discovery.working_predecessors`. An election does not change them."""
+        leaders = (a for a in answers.values() if a.leader_id and a.leader_id == a.node.node_id)
+        working = self._discovery.working_predecessors
+        working.update(answer.membership.cluster_uid for answer in leaders)
+        working.intersection_update(credible, self._state.membership.predecessor_uids)
+        return working
+
     def _report(self, uid: str, answers: Mapping[str, DiscoveryAnswer], *, is_rival: bool) -> None:
         """Log an error that says where the cluster `uid` runs, and what the operator must do."""
         where = ", ".join(sorted(a for a, x in answers.items() if x.membership.cluster_uid == uid))
@@ -141,14 +165,11 @@ class Rivals:
             effect = f"{state.label} does not become leader"
         if uid in self._state.membership.predecessor_uids:
             text = f"this cluster was recovered, but old members still run at {where}"
-            if self._discovery.is_unused():
-                # Stopping the old members would lose their writes, if they have a majority.
-                text += (
-                    ". If the recovery was a mistake, stop this node, and start it with an empty "
-                    "directory. Otherwise stop them"
-                )
-            else:
-                text += ": stop them"
+            # Stopping the old members would lose their writes, if they have a majority.
+            text += (
+                ". If the recovery was a mistake, stop this node, and start it with an empty "
+                "directory. Otherwise stop them"
+            )
             text += f". Until then, {effect}" if is_rival else ""
         elif is_rival:
             text = (
@@ -181,16 +202,17 @@ class Rivals:
         }
 
     def _check_successor(self, answers: Mapping[str, DiscoveryAnswer], own_uid: str) -> None:
-        """Stop if `raftify-cli recover` has replaced this node's cluster by one that was in use.
+        """Stop if `raftify-cli recover` has replaced this node's cluster, and that no longer works.
 
         Only the address of a member proves it: a copy of a data directory can be recovered on any
         machine, and can claim any address.
         """
+        is_working = asyncio.get_running_loop().time() < self._works_until
         for peer in self._state.membership.peers.values():
             answer = answers.get(peer.address)
             if answer is None or own_uid not in answer.membership.predecessor_uids:
                 continue
-            if not answer.is_unused:
+            if not (is_working or answer.is_yielding):
                 self._on_failed(
                     PeerRejected(
                         f"the cluster of {self._state.label} was recovered at "

@@ -205,7 +205,7 @@ class RpcClient(ABC):
             leader_id=response.leader_id,
             leader_address=response.leader_address,
             membership=membership_from_wire(response.membership),
-            is_unused=response.is_unused,
+            is_yielding=response.is_yielding,
         )
 
     async def set_peers(self, peers: Sequence[Peer], *, timeout: float) -> None:

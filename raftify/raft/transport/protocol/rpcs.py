@@ -321,7 +321,7 @@ async def DISCOVER(
         leader_id=answer.leader_id,
         leader_address=answer.leader_address,
         membership=membership_to_wire(answer.membership),
-        is_unused=answer.is_unused,
+        is_yielding=answer.is_yielding,
     )
 
 

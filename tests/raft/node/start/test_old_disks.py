@@ -177,6 +177,61 @@ async def test_a_working_majority_continues_beside_a_recovered_member(
     assert "acknowledged" in a.machine.entries
 
 
+@pytest.mark.parametrize("is_mistake", [True, False])
+@with_machines()
+async def test_a_working_majority_continues_if_the_recovered_member_has_led(
+    cluster: SimulatedCluster[Journal], is_mistake: bool
+) -> None:
+    """The network has separated them. Only an operator can choose one of the two clusters."""
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    a.crash()
+    await ready(b, c)
+    for old in (b, c):
+        cluster.network.cut(a.name, old.name, both_ways=True)
+    recover(a)
+    await start(a)
+    assert await can_write(a, "new")
+    assert await can_write(b, "old")
+    cluster.network.heal()
+    await cluster.until(lambda: not a.leads)
+    await b.stop()  # the cluster has no leader for a long time, and b forgets the last one
+    await asyncio.sleep(15)
+    assert c.failure is None
+    await start(b)
+    assert await can_write(c)
+    with pytest.raises(DeadlineExceeded, match="raftify-cli set-aside"):
+        await a.raft.ready(timeout=1)
+    wrong = [a] if is_mistake else [b, c]
+    for machine in wrong:
+        machine.crash()
+        machine.storage.wipe()
+    await start(*wrong)
+    await ready(a, b, c)
+    for machine in (a, b, c):
+        assert ("old" in machine.machine.entries) == is_mistake
+        assert ("new" in machine.machine.entries) != is_mistake
+
+
+@with_machines()
+async def test_a_larger_recovered_cluster_accepts_no_writes_beside_a_working_one(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    a, b, c, d, e = machines = add_machines(cluster, "ABCDE", known="ABC")
+    await start(a, b, c)
+    a.crash()
+    await ready(b, c)
+    for new in (a, d, e):
+        for old in (b, c):
+            cluster.network.cut(new.name, old.name, both_ways=True)
+    recover(a)
+    await start(a, d, e)
+    await cluster.until(lambda: len(voters(a)) == 3)
+    cluster.network.heal()
+    await asyncio.sleep(15)
+    assert [await can_write(m, timeout=1) for m in machines] == [False, True, True, False, False]
+
+
 @pytest.mark.parametrize("claims_address", [False, True])
 @with_machines()
 async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(
