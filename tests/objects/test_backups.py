@@ -7,6 +7,7 @@ import json
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -35,7 +36,9 @@ def restored(tmp_path: Path, capsys: Capture) -> Any:
             chunk = await read(node, chunk.backup_id)
             data += chunk.data
         file.write_bytes(data)
-        assert main(["restore", str(file), "--data-dir", directory, "--address=new:1"]) == 0
+        # The addresses and the time in the backup are simulated.
+        with patch("raftify.cli.commands.backup.prepare_restore", return_value=0):
+            assert main(["restore", str(file), "--data-dir", directory, "--address=new:1"]) == 0
         capsys.readouterr()
         with ThreadPoolExecutor() as pool:  # the command needs its own event loop
             describe = ["describe", "records", directory, "--table=accounts", "--json"]

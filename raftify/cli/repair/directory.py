@@ -22,6 +22,7 @@ Invariants:
 from __future__ import annotations
 
 import argparse
+import glob
 import json
 import os
 import sys
@@ -178,6 +179,17 @@ class LogSummary:
             has_diverged,
             random_uid,
         )
+
+
+def terms_set_aside(path: Path) -> list[int]:
+    """Return the terms of the readable logs that `set-aside` has moved away from `path`."""
+    path = path.absolute()
+    terms = []
+    for old in path.parent.glob(f"{glob.escape(path.name)}.old-*"):
+        # A corrupted log is a usual reason for a restore, and must not prevent it.
+        with suppress(StorageError, OSError):
+            terms.append(LogSummary.of(old).node_term)
+    return terms
 
 
 def _is_empty(path: Path) -> bool:

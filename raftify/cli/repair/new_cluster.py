@@ -2,8 +2,9 @@
 
 `recover` and `restore` change only one directory. If the old cluster still works, or another
 machine has newer writes, they would create a second cluster or discard acknowledged writes. The
-checks in this module change nothing. `recover` itself calls `check_members`, which can only ask the
-nodes that run. `survivor` and `check-restore` also look at the disks of stopped nodes.
+checks in this module change nothing. `recover` itself calls `check_members`, and `restore` calls
+`prepare_restore`. These can only ask the nodes that run. `survivor` and `check-restore` also look
+at the disks of stopped nodes.
 
 These two commands have two sources. The operator collects a `LogSummary` from each machine in a
 file with the machine's name (LOG), with any tool for remote commands. They also poll the nodes that
@@ -35,11 +36,12 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from raftify.cli.format import Decoders
 from raftify.cli.options import (
@@ -50,16 +52,18 @@ from raftify.cli.options import (
     open_poller,
 )
 from raftify.cli.output import ProgressReport, print_result, print_warning
-from raftify.cli.repair.directory import LoggedMember, LogSummary, voter_sets
+from raftify.cli.repair.directory import LoggedMember, LogSummary, terms_set_aside, voter_sets
 from raftify.errors import ConfigError, DeadlineExceeded, PeerUnreachable, RaftifyError, Rejected
 from raftify.errors.reasons import ErrorReason
 from raftify.raft.peers import Membership, fingerprint
-from raftify.raft.storage.history.backup_file import VerifiedBackup, read_backup
-from raftify.raft.storage.log_state import MAX_RECOVERED_TERM
+from raftify.raft.storage.history.backup_file import BackupHeader, VerifiedBackup, read_backup
+from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.wire.report import NodeReport
 
 #: The summary of each machine's log, by the name of the machine.
 Logs = Mapping[str, LogSummary]
+#: Seconds by which the clock of `restore` may be behind that of the member that made the backup.
+_CLOCK_TOLERANCE: Final = 60
 
 
 def add_new_cluster_checks(commands: Commands) -> None:
@@ -235,6 +239,71 @@ def check_members(
     the log can be a copy of a node that still runs. A node without data is ignored.
     """
     answers = _ask(arguments, [peer.address for peer in membership.peers.values()])
+    if objections := _objections(answers, membership, term, index):
+        raise Rejected(
+            f"{'; '.join(objections)}. A recovery here can lose acknowledged writes. If a majority "
+            "has its data, only start this node. Otherwise stop all nodes, and recover the one "
+            "that `raftify-cli survivor` prints. To continue with this log anyway, add --force"
+        )
+
+
+def prepare_restore(arguments: argparse.Namespace, backup: VerifiedBackup) -> int:
+    """Check the clock and the running members before `restore`. Return its `after_term`.
+
+    The time of the restore normally gives the new cluster a higher term than all earlier ones. The
+    result is higher than `--after-term` if a running member, or a directory that `set-aside` has
+    renamed, shows a term that is ahead of the clock.
+
+    Raises:
+        Rejected: the clock is not usable, and `--after-term` is missing. Or a member objects as in
+            `check_members`, and `--force` is missing.
+    """
+    header = backup.header
+    membership = header.snapshot.membership
+    now = time.time()
+    if arguments.after_term is None:
+        _check_clock(header, now)
+    answers = _ask(arguments, [peer.address for peer in membership.peers.values()])
+    objections = _objections(answers, membership, backup.last_term, header.last_index)
+    if objections and not arguments.force:
+        raise Rejected(
+            f"{'; '.join(objections)}. A restore would create a second cluster with older data. "
+            "To discard all writes after the backup, stop all nodes first. For a drill at an "
+            "address that the cluster does not use, add --force"
+        )
+    terms = [*(report.term for report in answers.reports), *terms_set_aside(arguments.data_dir)]
+    # An earlier term needs no step, which would only put the new term ahead of the clock. A term
+    # above the limit comes from an attack.
+    microseconds = int(now * 1e6)
+    clock_term = microseconds if microseconds < MAX_RECOVERED_TERM else 0
+    ahead = [term for term in terms if clock_term <= term <= MAX_RECOVERED_TERM]
+    return max([arguments.after_term or 0, *ahead])
+
+
+def _check_clock(header: BackupHeader, now: float) -> None:
+    """Raise Rejected unless the Unix time `now` can order this restore after all earlier ones."""
+    advice = (
+        "or pass --after-term with the highest term since the backup, which `raftify-cli "
+        "check-restore` prints. If this is the first restore or recovery since then, "
+        f"{header.term} is sufficient"
+    )
+    if not header.time - _CLOCK_TOLERANCE <= now < MAX_RECOVERED_TERM / 1e6:
+        raise Rejected(
+            f"the clock of this machine ({datetime.fromtimestamp(now, UTC):%F %T} UTC) is before "
+            "the time of the backup, or far in the future, so fencing tokens could repeat. Correct "
+            f"the clock, {advice}"
+        )
+    # Until this time, each restore of the file would get the same term.
+    seconds = (header.term + RECOVERY_TERM_STEP) / 1e6 - now
+    if seconds > 0 and header.term <= MAX_RECOVERED_TERM:
+        raise Rejected(
+            "the cluster of the backup was itself restored or recovered a short time ago, or with "
+            f"a wrong clock, so fencing tokens could repeat. Wait {seconds + 1:.0f} s, {advice}"
+        )
+
+
+def _objections(answers: _Answers, membership: Membership, term: int, index: int) -> list[str]:
+    """Return why the data that ends at `index` in `term` must not become a new cluster."""
     objections = [
         f"it is unknown whether {address} has a leader or a newer log ({error})"
         for address, error in sorted(answers.refusals.items())
@@ -249,12 +318,7 @@ def check_members(
             objections.append(f"the member at {report.address} has a leader")
         elif (_last_term(report), report.last_index) > (term, index):
             objections.append(f"the member at {report.address} has a newer log")
-    if objections:
-        raise Rejected(
-            f"{'; '.join(objections)}. A recovery here can lose acknowledged writes. If a majority "
-            "has its data, only start this node. Otherwise stop all nodes, and recover the one "
-            "that `raftify-cli survivor` prints. To continue with this log anyway, add --force"
-        )
+    return objections
 
 
 def _last_term(report: NodeReport) -> int:

@@ -88,7 +88,13 @@ ADDRESSES = {1: "127.0.0.1:7171", 2: "127.0.0.1:7172", 3: "127.0.0.1:7173"}
 
 
 def sample(
-    uid: str = "old", *, index: int = 6, term: int = 3, stale_from: int = 0, **fields: Any
+    uid: str = "old",
+    *,
+    index: int = 6,
+    term: int = 3,
+    node_term: int = 3,
+    stale_from: int = 0,
+    **fields: Any,
 ) -> bytes:
     """Return a backup with one entry. `fields` are those of the membership.
 
@@ -97,7 +103,9 @@ def sample(
     membership = Membership.of(Peers({1: "a:1", 2: "b:1"}), index=1, cluster_uid=uid)
     snapshot = SnapshotDescriptor("file", 5, zlib.crc32(b"state"), replace(membership, **fields))
     first, is_stale = stale_from or index, bool(stale_from)
-    header = BackupHeader("shop", 1, 3, 1_800_000_000, is_stale, index, first - 1, 2, snapshot)
+    header = BackupHeader(
+        "shop", 1, node_term, 1_800_000_000, is_stale, index, first - 1, 2, snapshot
+    )
     entries = [Entry(term=term, index=i, data=b"entry") for i in range(first, index + 1)]
     data = header.encode() + encode_backup_entries(entries) + b"state"
     return data + sha256(data).digest()

@@ -178,7 +178,7 @@ def test_member_list_waits_as_long_as_its_timeout_for_problems() -> None:
 
 def test_recover_and_restore_use_the_default_port(run: Run) -> None:
     Path("backup").write_bytes(sample())
-    assert "one:7171" in run("restore backup --data-dir data --address one", {})[1]
+    assert "one:7171" in run("restore backup --data-dir data --address one --after-term 3", {})[1]
     assert "two:7171" in run("recover data --yes --address two", {})[1]
 
 
@@ -445,3 +445,23 @@ def test_a_bug_report_has_no_user_data(run: Run) -> None:
     assert "SIGUSR1" in saved["stacks"]["c:1"][-1]
     assert "thread MainThread:" in saved["stacks"]["a:1"]
     assert any(line.endswith(" _collect") for line in saved["stacks"]["a:1"])
+
+
+@pytest.mark.parametrize(
+    ("nodes", "message"),
+    [
+        (HEALTHY, "has a leader"),
+        (node(2, leader_id=0, last_term=3, last_index=7), "has a newer log"),
+        (node(2, leader_id=0, cluster_fingerprint="other"), "belongs to another cluster"),
+    ],
+)
+def test_restore_asks_the_members(run: Run, nodes: Nodes, message: str) -> None:
+    Path("file").write_bytes(sample())
+    command = "restore file --data-dir=data --address=a:1 --after-term=3"
+    code, output = run(command, nodes)
+    assert code == 1
+    assert message in output
+    assert not Path("data").exists()
+    ahead_of_the_clock = 2**52 - 10**10
+    assert run(f"{command} --force", node(1, term=ahead_of_the_clock))[0] == 0
+    assert LogSummary.of(Path("data")).node_term > ahead_of_the_clock
