@@ -235,7 +235,7 @@ class FakeRemote:
     async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
         raise NotImplementedError
 
-    async def state_digest(self, index: int, *, timeout: float) -> bytes:
+    async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
         raise NotImplementedError
 
     async def inspect(self, *, timeout: float) -> NodeReport:

@@ -254,10 +254,13 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def state_digest(self, index: int, *, timeout: float) -> bytes:
+    async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
         """Return the digest of this node's state after the `CompareStates` entry at `index`.
 
         Returns b"" if the node did not compute it, for example because it received a snapshot.
+
+        With `is_position`, return the current `PersistentStateMachine.position` of the leader, as
+        soon as it is confirmed and has applied at least `index`. Other nodes raise NotLeader.
         """
         ...
 

@@ -628,12 +628,14 @@ class SnapshotTurnResponse(_message.Message):
     def __init__(self, is_granted: bool = ...) -> None: ...
 
 class StateDigestRequest(_message.Message):
-    __slots__ = ("index", "timeout_ms")
+    __slots__ = ("index", "timeout_ms", "is_position")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_POSITION_FIELD_NUMBER: _ClassVar[int]
     index: int
     timeout_ms: int
-    def __init__(self, index: _Optional[int] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    is_position: bool
+    def __init__(self, index: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., is_position: bool = ...) -> None: ...
 
 class StateDigestResponse(_message.Message):
     __slots__ = ("digest",)

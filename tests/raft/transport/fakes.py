@@ -359,9 +359,9 @@ class FakeNode:
         self._called("backup", backup_id, stale, timeout=timeout)
         return BackupChunk("id", b"part", 9)
 
-    async def state_digest(self, index: int, *, timeout: float) -> bytes:
+    async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
         self._called("state_digest", index, timeout=timeout)
-        return b"digest"
+        return b"position" if is_position else b"digest"
 
     async def inspect(self, *, timeout: float) -> NodeReport:
         self._called("inspect", timeout=timeout)

@@ -213,6 +213,7 @@ class TestArguments:
     async def test_state_digest(self, one: Running, remote: RemoteNode) -> None:
         assert await remote.state_digest(7, timeout=5) == b"digest"
         assert one.node.calls == [("state_digest", 7)]
+        assert await remote.state_digest(7, timeout=5, is_position=True) == b"position"
 
     async def test_make_snapshot(self, remote: RemoteNode) -> None:
         assert await remote.make_snapshot(timeout=5) == 55

@@ -55,8 +55,9 @@ class StateVerdict(Enum):
     TRUSTED = auto()
     #: The node starts, and has not yet compared the loaded state with the stored digests.
     UNCHECKED = auto()
-    #: The state machine has rejected an entry that the leader has computed on another state. This
-    #: node or the leader is wrong. The node applies entries, and waits for a comparison.
+    #: The state machine has rejected an entry that the leader has computed on another state, or it
+    #: was loaded with another position than the leader's. This node or the leader is wrong. The
+    #: node applies entries, and waits for a comparison.
     DISPUTED = auto()
     #: The digests had no majority, so the leader's state counts, and this state differs from it.
     #: The node continues to apply entries while it requests the leader's snapshot.
@@ -85,6 +86,8 @@ class StateCondition:
         self.confirmed_term = 0
         #: The `position` that was loaded last, until a comparison has confirmed the state.
         self._loaded_position: bytes | None = None
+        #: How often a position was loaded. A comparison that spans a load has no result.
+        self.loads = 0
         #: `apply` or `restore` has begun and not finished, so the state matches no log index.
         self._is_incomplete = False
         #: A wrong or damaged state was replaced since the latest snapshot began.
@@ -205,7 +208,7 @@ class StateCondition:
         self._change_verdict(StateVerdict.TRUSTED, StateVerdict.UNCHECKED)
 
     def begin_dispute(self) -> None:
-        """Record that the state machine has disputed an entry."""
+        """Record that this node disputes an entry, or the leader's position."""
         self._change_verdict(StateVerdict.DISPUTED, StateVerdict.TRUSTED)
 
     def end_dispute(self) -> None:
@@ -238,6 +241,7 @@ class StateCondition:
 
     def note_loaded_position(self) -> None:
         """Record that the state was just loaded from its files or from a snapshot."""
+        self.loads += 1
         if self._persistent is not None:
             self._loaded_position = self._persistent.position
 

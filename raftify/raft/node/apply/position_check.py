@@ -1,4 +1,4 @@
-"""PositionCheck: a leader compares its position with the voters before it serves (decision 23).
+"""PositionCheck: a member compares its position with others before it serves (decision 23).
 
 The leader of a `State` class computes each entry on its own state, and the members reject an entry
 that was computed on another state. If a bad disk has given the leader an old state, it would accept
@@ -21,8 +21,14 @@ is also confirmed if too few voters answer in time, provided that no answer diff
 disputes an entry, and its position was verified earlier (`StateCondition.is_position_verified`).
 A leader that has only loaded its position waits, because that position can be old.
 
+A follower can load an old position, too, and would answer reads with old values until the next
+write. So a linearizable read of a position that is not verified first asks the leader for its
+position (`verify`). This needs no entry and no third member. If the two differ, the follower begins
+a dispute, and the read waits for the result of the check above.
+
 Invariants:
 
+- A linearizable read waits until the position is verified.
 - A leader that is not confirmed gives no read index. So it answers no linearizable read, and does
   not call `on_leader_change`. `Leadership.is_confirmed` is False.
 - A state machine without a position is always confirmed, and this module appends nothing for it.
@@ -37,6 +43,7 @@ from typing import Final
 from raftify.errors import DeadlineExceeded, NodeStopped, RaftifyError
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.apply.state_comparison import StateComparison
+from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.wire.records import CompareStates, CorrectState
 
@@ -46,20 +53,101 @@ _ELECTION_TIMEOUTS: Final = 2
 
 
 class PositionCheck:
-    """Compares the positions of the voters whenever this node leads and is not confirmed."""
+    """Compares the positions of the voters for a leader, and a loaded position for a read."""
 
     def __init__(
-        self, context: NodeContext, runner: StateMachineRunner, comparison: StateComparison
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        comparison: StateComparison,
+        leader: LeaderClient,
     ) -> None:
         self._context = context
         self._config = context.config
         self._state = context.state
         self._condition = runner.condition
         self._comparison = comparison
+        self._leader = leader
+        self._machine = runner.persistent
         self.is_enabled = runner.persistent is not None and bool(runner.persistent.position)
         #: The last entry of the last check. A member that has applied it and still disputes needs
         #: another check.
         self._checked_index = 0
+
+    # -- before a read ----------------------------------------------------------------------
+
+    async def verify(self, deadline: float) -> None:
+        """Wait until the state may be read and its position is verified. Usually both are true.
+
+        Args:
+            deadline: a time of the event loop.
+        """
+        condition = self._condition
+        while self.is_enabled and not (condition.may_read and condition.is_position_verified):
+            if condition.may_read:
+                await self._compare_with_leader(deadline)
+            else:
+                await self._state.wait_until(
+                    lambda: condition.may_read,
+                    timeout=_seconds_until(deadline),
+                    what="the repair of this node's state",
+                )
+
+    async def _compare_with_leader(self, deadline: float) -> None:
+        """Verify or dispute the loaded position, unless the state changes meanwhile.
+
+        The leader's position belongs to an index between this node's applied index before the
+        request and the read index after it. If this node has one position in that whole range, both
+        must be equal. Otherwise it has accepted an entry, or has loaded another state.
+        """
+        state = self._state
+        condition = self._condition
+        applied = state.applied
+        loads = condition.loads
+        position = await self._leader.call(
+            lambda leader, seconds: leader.state_digest(applied, timeout=seconds, is_position=True),
+            timeout=_seconds_until(deadline),
+            what="the comparison of this node's state",
+            repeatable=True,
+        )
+        if position != self._position():
+            index = await self._leader.read_index(_seconds_until(deadline))
+            await state.wait_for_applied(index, timeout=_seconds_until(deadline))
+        # The state machine's thread can accept an entry at any moment, so the order matters: `own`
+        # is the loaded position if the position is still not verified afterwards.
+        own = self._position()
+        if condition.loads != loads or condition.is_position_verified or not condition.may_read:
+            return
+        if own == position:
+            condition.verify_position()
+        else:
+            self._comparison.dispute_position()
+
+    def _position(self) -> bytes:
+        return b"" if self._machine is None else self._machine.position
+
+    # -- on the leader ----------------------------------------------------------------------
+
+    async def leader_position(self, index: int, *, timeout: float) -> bytes:
+        """Return the position when this leader is confirmed, and has applied at least `index`.
+
+        Raises:
+            NotLeader: this node does not lead, or loses its role before.
+        """
+        state = self._state
+        term = state.term
+
+        def is_ready() -> bool:
+            return self.is_confirmed and self._condition.may_read and state.applied >= index
+
+        await state.wait_until(
+            lambda: is_ready() or not self._leads(term),
+            timeout=timeout,
+            what="the position of the leader's state",
+        )
+        if not self._leads(term):
+            raise self._context.loop_executor.not_leader()
+        return self._position()
 
     @property
     def is_confirmed(self) -> bool:
@@ -174,7 +262,9 @@ class PositionCheck:
             state.notify()
 
         def is_complete() -> bool:
-            have_all_answered = len(positions) > len(others)
+            # A voter that is down will not answer, and the cluster serves nothing during this wait.
+            is_down = self._context.activity.is_inactive
+            have_all_answered = all(i in positions or is_down(i) for i in others)
             has_majority = bool(comparison.majority_of(positions))
             return have_all_answered or has_majority or not self._leads(term)
 
@@ -193,3 +283,7 @@ class PositionCheck:
             for task in tasks:
                 task.cancel()
         return positions
+
+
+def _seconds_until(deadline: float) -> float:
+    return max(deadline - asyncio.get_running_loop().time(), 0)

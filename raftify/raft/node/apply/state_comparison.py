@@ -131,7 +131,8 @@ class StateComparison:
         #: This node has applied `RebuildStates`, and no comparison of digests has had a result
         #: since then. Another rebuild would not change anything.
         self._has_rebuilt = False
-        #: The last `PersistentStateMachine.disputed_index` that this node has handled.
+        #: The last `PersistentStateMachine.disputed_index` that this node has handled, or the
+        #: applied index at `dispute_position`. Only a later comparison ends the dispute.
         self._disputed_index = 0
         #: The running digest of a `PersistentStateMachine`, by the index of its comparison.
         self._running: dict[int, asyncio.Future[bytes]] = {}
@@ -319,6 +320,18 @@ class StateComparison:
                 "One of the two has a wrong state, so the members compare their states",
                 self._state.label, self._disputed_index,
             )  # fmt: skip
+
+    def dispute_position(self) -> None:
+        """Begin a dispute, because this trusted state has another position than the leader's."""
+        state = self._state
+        self._disputed_index = state.applied
+        self._condition.begin_dispute()
+        state.state_differences += 1
+        self._logger.error(
+            "%s has loaded a state with another position than the leader's. One of the two has a "
+            "wrong state, so the members compare their states",
+            state.label,
+        )
 
     async def _check_result(self, command: CorrectState) -> None:
         """Compare this node's digest with the correct one, and react to a difference."""

@@ -233,8 +233,8 @@ class RpcClient(ABC):
         response = await self._call(rpcs.BACKUP, request, timeout=timeout)
         return BackupChunk(response.backup_id, response.data, response.total_bytes)
 
-    async def state_digest(self, index: int, *, timeout: float) -> bytes:
-        request = pb.StateDigestRequest(index=index)
+    async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
+        request = pb.StateDigestRequest(index=index, is_position=is_position)
         return (await self._call(rpcs.STATE_DIGEST, request, timeout=timeout)).digest
 
     async def inspect(self, *, timeout: float) -> NodeReport:

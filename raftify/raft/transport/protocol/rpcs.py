@@ -365,7 +365,10 @@ async def SNAPSHOT_TURN(
 async def STATE_DIGEST(
     node: NodeApi, request: pb.StateDigestRequest, timeout: float
 ) -> pb.StateDigestResponse:
-    return pb.StateDigestResponse(digest=await node.state_digest(request.index, timeout=timeout))
+    digest = await node.state_digest(
+        request.index, timeout=timeout, is_position=request.is_position
+    )
+    return pb.StateDigestResponse(digest=digest)
 
 
 @_rpc("DebugNode", "request_timeout", _READ, is_mutation=False)
