@@ -106,6 +106,24 @@ async def test_a_leader_with_a_full_disk_transfers_to_the_voter_with_space(
 
 
 @replicated(Bank, raft_config=FEW_HEARTBEATS)
+async def test_a_leader_with_a_full_disk_does_not_transfer_to_a_voter_that_cannot_lead(
+    members: Members,
+) -> None:
+    leader, *followers = await members.roles()
+    await members.call(leader, Bank.deposit, "ann")
+    await members.cluster.wait_applied()
+    term = leader.raft.metrics().term
+    for node in followers:
+        node.runtime._probes._can_serve = lambda: False
+    fill([leader])
+    committed = asyncio.create_task(members.call(leader, Bank.deposit, "ann"))
+    await asyncio.sleep(6)  # twice the time after which it would transfer
+    assert leader.raft.metrics().term == term
+    free([leader])
+    assert await committed == 2
+
+
+@replicated(Bank, raft_config=FEW_HEARTBEATS)
 async def test_calls_do_not_wait_behind_an_entry_that_no_follower_can_store(
     members: Members,
 ) -> None:

@@ -137,6 +137,18 @@ async def test_the_leader_stays_without_a_healthy_majority(
 
 
 @simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_slow_leader_stays_until_another_voter_can_lead(cluster: SimulatedCluster) -> None:
+    async with writing(cluster):
+        for node_id in 2, 3:
+            cluster.nodes[node_id].runtime._probes._can_serve = lambda: False
+        cluster.nodes[1].disk_latency = 0.5
+        await asyncio.sleep(12)
+        assert (leader_id(cluster), elections(cluster)) == (1, 0)
+        cluster.nodes[3].runtime._probes._can_serve = lambda: True
+        await cluster.until(lambda: leader_id(cluster) == 3, timeout=10)
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
 async def test_a_hanging_leader_transfers_although_a_voter_is_slow(
     cluster: SimulatedCluster,
 ) -> None:
