@@ -15,10 +15,10 @@ from tests.support.simulation import FEW_HEARTBEATS
 from tests.support.states import Bank, Members, replicated
 
 
-def fill(nodes: Iterable[SimulatedNode[Any]]) -> None:
+def fill(nodes: Iterable[SimulatedNode[Any]], cause: str = "the disk is full") -> None:
     """Let the writes of the records fail. The log still has space in its files."""
     for node in nodes:
-        node.machine.records.write = Mock(side_effect=StorageFull("the disk is full"))
+        node.machine.records.write = Mock(side_effect=StorageFull(cause))
 
 
 def free(nodes: Iterable[SimulatedNode[Any]]) -> None:
@@ -64,7 +64,7 @@ async def test_with_all_disks_full_the_leader_stays_and_refuses_calls_at_once(
 async def test_a_refusal_names_the_limit_that_the_records_have_reached(members: Members) -> None:
     (node,) = await members.roles()
     await members.call(node, Bank.deposit, "ann")
-    node.machine.records.write = Mock(side_effect=StorageFull("increase the limit `ulimit -v`"))
+    fill([node], "increase the limit `ulimit -v`")
     committed = asyncio.create_task(members.call(node, Bank.deposit, "ann"))
     await members.cluster.until(lambda: bool(node.machine.lack_of_space))
     calls: list[Any] = [(members.call, Bank.deposit), (members.read, Bank.balance)]
