@@ -236,6 +236,14 @@ class StableStorage(ABC):
 
     # -- changes, from the storage thread ---------------------------------------------------
 
+    def discard_snapshot_file(self, file_id: str) -> None:  # noqa: B027 - it is optional
+        """Delete the finished file of a received snapshot that the node has rejected.
+
+        This method is optional. It frees the space earlier than `create_snapshot_sink` requires.
+        Keep the file of the latest snapshot. Also keep a file that was finished more often than it
+        was discarded, because the node can accept another transfer of the same snapshot.
+        """
+
     @abstractmethod
     def initialize(self, identity: StoreIdentity, membership: Membership) -> None:
         """Store the identity and the initial membership.

@@ -144,6 +144,11 @@ class MemStorage(StableStorage):
             self._view = _View(state, view.entries, view.first)
             self._set_latest(view.state.snapshot, snapshot)
 
+    def discard_snapshot_file(self, file_id: str) -> None:
+        with self._write_lock:
+            if file_id != decode_descriptor(self._current().state.snapshot).file_id:
+                self._pending.discard(file_id, self._remove_file)
+
     def compact(self, first_index: int) -> None:
         with self._write_lock:
             view = self._initialized()
@@ -211,13 +216,12 @@ class MemStorage(StableStorage):
     def _set_latest(self, before: Snapshot, after: Snapshot) -> None:
         """Delete the files that are not needed now that `after` has replaced `before`."""
         old, new = decode_descriptor(before).file_id, decode_descriptor(after).file_id
-
-        def remove(file_id: str) -> None:
-            self._files.pop(file_id, None)
-
-        self._pending.mark_latest(new, remove)
+        self._pending.mark_latest(new, self._remove_file)
         if old != new:
-            remove(old)
+            self._remove_file(old)
+
+    def _remove_file(self, file_id: str) -> None:
+        self._files.pop(file_id, None)
 
 
 @dataclass(frozen=True, slots=True)

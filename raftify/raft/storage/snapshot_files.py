@@ -14,7 +14,8 @@ this example, the file `b2` replaces the file `a1`:
 A crash leaves files that the log does not name. The next start deletes them (`open`), unless the
 directory is a copy. `open` also checks the size of the current file. Its checksum is verified only
 when the file is read. Step 2 may also never come, because the node can reject a received snapshot.
-`PendingSnapshots` deletes such a file after more than eight other snapshots.
+The node then calls `discard`. A file whose message was lost before the core saw it is deleted after
+more than eight other snapshots (`PendingSnapshots`).
 
 Invariants:
 
@@ -166,6 +167,11 @@ class SnapshotFiles:
         if before.file_id and before.file_id != descriptor.file_id:
             self._remove(before.file_id)
 
+    def discard(self, file_id: str) -> None:
+        """See `StableStorage.discard_snapshot_file`. Call it on the thread of `set_latest`."""
+        if file_id != self._latest.file_id:
+            self._pending.discard(file_id, self._remove)
+
     def open_for_reading(self, descriptor: SnapshotDescriptor) -> BinaryIO:
         """Open a file; see `StableStorage.open_snapshot`. `CheckedFile` verifies its checksum."""
         if not descriptor.file_id:
@@ -203,9 +209,9 @@ class SnapshotFiles:
 class PendingSnapshots:
     """The finished snapshot files that the log does not name yet.
 
-    The node may reject a received snapshot, and then never uses its file. The storage does not
-    learn of that. So this class deletes a file that is still unused after `_MAX_NEWER_SNAPSHOTS`
-    other snapshots. Can be used from any thread.
+    The node discards the file of a snapshot that it rejects. But the message of a snapshot can also
+    be lost, for example if its transfer is cancelled. So this class deletes a file that is still
+    unused after `_MAX_NEWER_SNAPSHOTS` other snapshots. Can be used from any thread.
     """
 
     def __init__(self) -> None:
@@ -215,6 +221,9 @@ class PendingSnapshots:
         #: By file id: the value of `_changes` when the file was added, its size in bytes, its
         #: crc32.
         self._finished: dict[str, tuple[int, int, int]] = {}
+        #: By file id: the calls of `add` minus those of `discard`. A snapshot can arrive twice, and
+        #: the node can reject one of its messages and accept the other.
+        self._arrivals: dict[str, int] = {}
 
     def add(self, file_id: str, size_bytes: int, crc32: int, store: Callable[[], None]) -> None:
         """Call `store` to make a finished file available, and remember the file.
@@ -225,6 +234,20 @@ class PendingSnapshots:
         with self._lock:
             store()
             self._finished[file_id] = (self._changes, size_bytes, crc32)
+            self._arrivals[file_id] = self._arrivals.get(file_id, 0) + 1
+
+    def discard(self, file_id: str, remove: Callable[[str], None]) -> None:
+        """Undo one `add`. Call `remove` if it was the only one for this pending file."""
+        with self._lock:
+            if file_id in self._finished:
+                self._arrivals[file_id] -= 1
+                if not self._arrivals[file_id]:
+                    self._forget(file_id)
+                    remove(file_id)
+
+    def _forget(self, file_id: str) -> None:
+        self._finished.pop(file_id, None)
+        self._arrivals.pop(file_id, None)
 
     def size_and_crc32(self, file_id: str) -> tuple[int, int] | None:
         """Return size in bytes and crc32 of a file, or None if the file is not pending."""
@@ -239,14 +262,14 @@ class PendingSnapshots:
         """
         with self._lock:
             self._changes += 1
-            self._finished.pop(file_id, None)
+            self._forget(file_id)
             outdated = [
                 other
                 for other, (changes, _, _) in self._finished.items()
                 if self._changes - changes > _MAX_NEWER_SNAPSHOTS
             ]
             for other in outdated:
-                del self._finished[other]
+                self._forget(other)
                 remove(other)
 
 

@@ -40,6 +40,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftify.core.ready import Ready
@@ -120,6 +121,7 @@ class RaftLoop:
         self._pacer = pacer
         self._broadcaster = broadcaster
         self._slow_disks = slow_disks
+        self._context = context
         self._raw = context.raw
         self._config = context.config
         self._state = context.state
@@ -200,13 +202,28 @@ class RaftLoop:
                 if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
                     self._bind_to_cluster()
             except MalformedMessage as error:
-                if now >= self._next_warning:
-                    self._next_warning = now + _WARNING_INTERVAL
-                    self._logger.warning("ignored an invalid message: %s", error)
+                self._warn_of_invalid_message(error, now)
             except Rejected as error:
                 # For example, a late response of a removed member. Raft does not depend on it.
                 self._logger.debug("ignored %s: %s", message.msg_type.name, error)
+            if message.msg_type is MessageType.SNAPSHOT:
+                self._discard_if_rejected(message.snapshot)
         self._queue.notify_capacity()
+
+    def _warn_of_invalid_message(self, error: MalformedMessage, now: float) -> None:
+        if now >= self._next_warning:
+            self._next_warning = now + _WARNING_INTERVAL
+            self._logger.warning("ignored an invalid message: %s", error)
+
+    def _discard_if_rejected(self, received: Snapshot | None) -> None:
+        """Delete the file of a snapshot that the core has not taken. It can have gigabytes."""
+        if received is None or self._raw.snap() == received:
+            return
+        context = self._context
+        with suppress(MalformedMessage):  # such a snapshot names no file
+            if file_id := SnapshotDescriptor.decode(received.data).file_id:
+                work = context.executors.storage.run(context.storage.discard_snapshot_file, file_id)
+                context.background.add(work, "delete a rejected snapshot")
 
     def _run_calls(self) -> None:
         calls = self._queue.calls

@@ -395,6 +395,11 @@ class RecordStorage(StableStorage):
                 self._commit(LogChange(state))
             self._files.set_latest(descriptor)
 
+    def discard_snapshot_file(self, file_id: str) -> None:
+        with self._write_lock:
+            self._current()
+            self._files.discard(file_id)
+
     def compact(self, first_index: int) -> None:
         with self._write_lock:
             view = self._initialized()
