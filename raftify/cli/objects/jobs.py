@@ -78,7 +78,10 @@ async def _pages(read: ReadPage) -> AsyncIterator[list[JobRecord]]:
     if page.are_jobs_paused:
         print_warning("jobs are paused after a restore: `raftify-cli jobs resume` lets them run")
     if page.hides_arguments and page.records:
-        print_warning("only an administrator sees arguments and errors, and not with --stale")
+        print_warning(
+            "only an administrator sees arguments and errors, and not with --stale. Without a "
+            "leader, list the jobs of a file from `raftify-cli backup --stale`"
+        )
     while True:
         try:
             jobs = [decode_job(data) for _, data in page.records]
