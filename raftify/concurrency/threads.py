@@ -46,6 +46,7 @@ import traceback
 import weakref
 from _thread import LockType
 from collections.abc import Callable
+from concurrent.futures import Executor
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -56,7 +57,7 @@ from typing import Any, Final, ParamSpec, Protocol, Self, TypeAlias, TypeVar
 
 from raftify.concurrency.event_loop import monotonic
 from raftify.concurrency.greenlets import check_native_threads
-from raftify.errors import NodeStopped
+from raftify.errors import NodeStopped, Overloaded
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -70,6 +71,10 @@ _STACK_FRAMES: Final = 12
 #: these seconds, and gives up after this number of attempts.
 _INTERRUPT_DELAY: Final = 0.01
 _INTERRUPT_ATTEMPTS: Final = 100
+_THREAD_ADVICE: Final = (
+    "Increase the limit for threads (`ulimit -u`, or that of the service or container) or for "
+    "address space (`ulimit -v`)"
+)
 #: Seconds between two attempts to start a thread.
 _START_INTERVAL: Final = 0.1
 #: The names of functions that take or release a lock, including those of `logging`.
@@ -174,10 +179,8 @@ class ThreadWorker:
                 raise  # Python 3.12 cannot start a thread in an exit handler
             if self._next_start is None:
                 logging.getLogger("raftify").warning(
-                    "the calls of %s wait: %s. Increase the limit for threads (`ulimit -u`, or "
-                    "that of the service or container) or for address space (`ulimit -v`)",
-                    self._thread.name, error,
-                )  # fmt: skip
+                    "the calls of %s wait: %s. %s", self._thread.name, error, _THREAD_ADVICE
+                )
             # Since Python 3.13, a `Thread` allows only one attempt.
             self._thread = self._new_thread(self._thread.name)
             self._next_start = asyncio.get_running_loop().call_later(_START_INTERVAL, self._start)
@@ -408,3 +411,25 @@ class Executors:
         if blocked:
             logger.warning("the state machine's thread did not stop in time")
         return True
+
+
+def run_in_pool(
+    pool: Executor | None, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+) -> asyncio.Future[T]:
+    """Start `function` on a thread of `pool`. None selects the pool of the event loop.
+
+    Raises:
+        Overloaded: the pool needs a new thread, and the process cannot start one.
+    """
+    is_refused = False
+
+    def call() -> Any:
+        return None if is_refused else function(*args, **kwargs)
+
+    try:
+        return asyncio.get_running_loop().run_in_executor(pool, call)
+    except RuntimeError as error:
+        # The pool has queued the call before it tried to start the thread. A later thread would run
+        # it, and could open a file that is never closed.
+        is_refused = True
+        raise Overloaded(f"the process cannot start a thread: {error}. {_THREAD_ADVICE}") from None

@@ -8,8 +8,10 @@ import threading
 import tracemalloc
 import zlib
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import BinaryIO
+from unittest.mock import patch
 
 import pytest
 
@@ -58,6 +60,40 @@ async def test_a_snapshot_is_received_as_a_file_and_a_message(
     assert one.node.snapshots == [(2, True)]
     assert two.node.received == [sent]
     assert (tmp_path / "file10.snapshot").read_bytes() == data
+
+
+@pytest.mark.parametrize("prefix", ["asyncio_", "raftify-snapshot-in", "raftify-snapshot-close"])
+async def test_a_lack_of_threads_fails_at_most_the_transfer(
+    pair: tuple[Running, Running], caplog: pytest.LogCaptureFixture, prefix: str
+) -> None:
+    """The prefixes name the threads that read, write and close the file."""
+    one, _ = pair
+    start = threading.Thread.start
+    files: list[BinaryIO] = []
+
+    def start_others(thread: threading.Thread) -> None:
+        if thread.name.startswith(prefix):
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    def open_file() -> BinaryIO:
+        files.append(io.BytesIO(b"data"))
+        return files[-1]
+
+    one.node.open_file = open_file
+    # The new pool has no idle thread.
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(1, "asyncio"))
+    with patch.object(threading.Thread, "start", start_others):
+        one.transport.send([snapshot_message(2, 1, b"data")])
+        await one.node.until(lambda: one.node.snapshots)
+    is_sent = prefix == "raftify-snapshot-close"
+    assert one.node.snapshots == [(2, is_sent)]
+    assert files[0].closed if is_sent else "Overloaded: " in caplog.text
+    assert not any(record.exc_info for record in caplog.records)
+    one.transport.send([snapshot_message(2, 1, b"data", index=11)])
+    await one.node.until(lambda: len(one.node.snapshots) == 2)
+    assert one.node.snapshots[1] == (2, True)
+    assert len(files) == (1 if prefix == "asyncio_" else 2), "a refused call has run later"
 
 
 async def test_a_snapshot_without_a_file(pair: tuple[Running, Running], tmp_path: Path) -> None:

@@ -36,6 +36,7 @@ from hashlib import sha256
 from typing import BinaryIO, Final
 
 from raftify.concurrency.tasks import Deadline
+from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Entry, Snapshot
 from raftify.errors import (
     DeadlineExceeded,
@@ -214,7 +215,10 @@ class BackupSource:
                     await self._send_log(transfer, header)
                     await self._send_snapshot(transfer, header, snapshot, file)
                 finally:
-                    await asyncio.to_thread(file.close)  # slow for a large, deleted file
+                    try:
+                        await run_in_pool(None, file.close)  # slow for a large, deleted file
+                    except Overloaded:
+                        file.close()
             except RaftifyError as error:
                 await transfer.send(error)
         except TimeoutError:
@@ -253,7 +257,7 @@ class BackupSource:
         transfer.total_bytes = transfer.sent_bytes + remaining
         try:
             # Not on the snapshot thread: writing the next snapshot can occupy it for minutes.
-            while data := await asyncio.to_thread(file.read, _CHUNK_BYTES):
+            while data := await run_in_pool(None, file.read, _CHUNK_BYTES):
                 await transfer.write(data)
         except StorageCorrupted as error:
             self._snapshots.replace_corrupted(snapshot, error)

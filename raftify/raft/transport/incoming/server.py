@@ -48,6 +48,7 @@ import grpc
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.tasks import Deadline, settle
+from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
 from raftify.raft.transport.connection.channel import max_reassembled_bytes, process_of
@@ -285,10 +286,10 @@ class RaftServicer(RaftServiceServicer):
         unpack = partial(unpack_batch, packed, max_entries=self._max_entries)
         if not self._is_member(handshake):
             async with self._non_member_lock:
-                return await asyncio.to_thread(unpack)
+                return await run_in_pool(None, unpack)
         if len(packed) <= _MAX_INLINE_BYTES:
             return unpack()
-        return await asyncio.to_thread(unpack)
+        return await run_in_pool(None, unpack)
 
     def _is_member(self, handshake: Handshake) -> bool:
         return self._service.is_member(handshake.from_id)

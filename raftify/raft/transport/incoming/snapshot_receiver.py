@@ -31,8 +31,10 @@ import logging
 import zlib
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from typing import Final
 
+from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message, Snapshot
 from raftify.errors import MalformedMessage, TransportError
 from raftify.raft.config import Config
@@ -67,6 +69,7 @@ class SnapshotReceiver:
             MalformedMessage: the data does not match the header.
             TransportError: the transfer stalled or took too long.
             StorageError: the file cannot be written.
+            Overloaded: the process cannot start the thread.
         """
         allowed = self._config.snapshot_timeout
         try:
@@ -89,20 +92,22 @@ class SnapshotReceiver:
                 f"the snapshot has {descriptor.size_bytes} bytes, but Config.max_snapshot_bytes is "
                 f"{self._config.max_snapshot_bytes}: increase it on all nodes"
             )
-        run, thread = asyncio.get_running_loop().run_in_executor, self._thread
+        thread = self._thread
         arrival = IncomingSnapshot(descriptor)
         try:
-            await run(thread, arrival.open, self._service, message.snapshot)
+            await run_in_pool(thread, arrival.open, self._service, message.snapshot)
             if first.data:
-                await run(thread, arrival.write, first)
+                await run_in_pool(thread, arrival.write, first)
             while (chunk := await _next(requests)) is not None:
-                await run(thread, arrival.write, chunk)
+                await run_in_pool(thread, arrival.write, chunk)
             # The sender may have been removed during the transfer.
             self._service.check_handshake(handshake)
-            await run(thread, arrival.finish)
+            await run_in_pool(thread, arrival.finish)
         except BaseException:
-            # Runs after the writes that the thread still has to finish.
-            thread.submit(arrival.abort)
+            # Runs after the writes that the thread still has to finish. If the thread could not
+            # start, no file was created.
+            with suppress(RuntimeError):
+                thread.submit(arrival.abort)
             raise
         await self._service.receive([message])
         return pb.SnapshotReceipt(size_bytes=descriptor.size_bytes)
@@ -119,7 +124,7 @@ class SnapshotReceiver:
         try:
             idle = asyncio.wrap_future(self._thread.submit(lambda: None))
         except RuntimeError:
-            return  # the interpreter is exiting, and has already joined the thread
+            return  # no thread can start, or the exiting interpreter has already joined it
         self._thread.shutdown(wait=False)
         grace = max(grace, _THREAD_GRACE)
         done, _ = await asyncio.wait((idle,), timeout=grace)

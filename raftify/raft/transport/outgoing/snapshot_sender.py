@@ -13,10 +13,10 @@ Example: snapshot 100 is on its way to node 3, and Raft asks for snapshot 150, t
 200 waits. The transfer of 100 fails, the failure is reported, and after a pause of about half a
 second the transfer of 200 begins. A transfer to node 2 can run at the same time.
 
-A transfer fails after `Config.snapshot_timeout`, or if the receiver accepts nothing for 15 s. It is
-cancelled if the peer is removed or gets another address; a waiting snapshot then goes to the new
-address. If this node's own file is damaged or a read of it fails, the sender also reports the
-snapshot as damaged.
+A transfer fails after `Config.snapshot_timeout`, or if the receiver accepts nothing for 15 s. It
+fails with Overloaded if one of the two processes cannot start a thread. It is cancelled if the peer
+is removed or gets another address; a waiting snapshot then goes to the new address. If this node's
+own file is damaged or a read of it fails, the sender also reports the snapshot as damaged.
 
 Invariants:
 
@@ -43,6 +43,7 @@ import grpc
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.tasks import settle
+from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message, Snapshot
 from raftify.errors import (
     MalformedMessage,
@@ -249,7 +250,7 @@ class SnapshotSender(SnapshotQueue):
 
     async def _open(self, snapshot: Snapshot) -> _SharedFile | None:
         """Open the file of `snapshot` on a thread. Return None if the snapshot has no file."""
-        opening = asyncio.ensure_future(asyncio.to_thread(self._service.open_snapshot, snapshot))
+        opening = run_in_pool(None, self._service.open_snapshot, snapshot)
         try:
             file = await asyncio.shield(opening)
         except asyncio.CancelledError:
@@ -284,7 +285,7 @@ class SnapshotSender(SnapshotQueue):
         chunk_bytes = min(self._config.snapshot_chunk_bytes, max_chunk_bytes)
         offset = 0
         while file is not None:
-            data, crc32 = await asyncio.to_thread(file.read, chunk_bytes)
+            data, crc32 = await run_in_pool(None, file.read, chunk_bytes)
             if not data:
                 break
             await _write(call, pb.SnapshotChunk(offset=offset, data=data, crc32=crc32))
@@ -339,6 +340,8 @@ class _SharedFile:
     def __init__(self, file: BinaryIO) -> None:
         self._file = file
         self._lock = threading.Lock()
+        #: No thread could start for `close_soon`, so a read in progress must close the file.
+        self._must_close = False
 
     def read(self, size: int) -> tuple[bytes, int]:
         """Return the next bytes and their CRC-32. Called on a thread.
@@ -346,17 +349,25 @@ class _SharedFile:
         Raises:
             _Unreadable: the read failed, or the data is damaged.
         """
-        with self._lock:
-            try:
+        try:
+            with self._lock:
                 data = self._file.read(size)
-            except (StorageCorrupted, OSError) as error:
-                raise _Unreadable(error) from error
+        except (StorageCorrupted, OSError) as error:
+            raise _Unreadable(error) from error
+        finally:
+            if self._must_close:
+                self._close()
         return data, zlib.crc32(data)
 
     def close_soon(self) -> None:
         """Close the file after a read in progress, without waiting for it."""
         # A new thread, because asyncio's thread pool may be full or already shut down.
-        threading.Thread(target=self._close, name="raftify-snapshot-close", daemon=True).start()
+        try:
+            threading.Thread(target=self._close, name="raftify-snapshot-close", daemon=True).start()
+        except RuntimeError:
+            self._must_close = True
+            if not self._lock.locked():
+                self._close()
 
     def _close(self) -> None:
         with self._lock, suppress(OSError):
