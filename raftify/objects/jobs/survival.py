@@ -11,6 +11,10 @@ For example, node 1 runs a timer in term 4, and transfers its role to node 2. No
 `Survived(4)`, and node 2 repeats the timer without counting the first attempt. If node 1 stops
 cleanly, it sends the report before the stop: to node 2, or to itself if it still leads.
 
+A job can cause a clean stop, too, for example by sending SIGTERM to its own process. The member
+cannot tell this from the stop by an operator. So the report says whether the member stops, and
+`steps.py` excuses only a limited number of stops for each job. Transfers have no such limit.
+
 A job can also cost its leader the role without a crash, by blocking the event loop or by holding
 the GIL. So the member watches its event loop while attempts are open. It sends no report if the
 loop was blocked shortly before the end of the term. A pause of the whole process looks the same.
@@ -25,13 +29,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
-from typing import Final
+from typing import Any, Final
 
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.errors import NodeStopped, RaftifyError
 from raftify.objects.jobs.operation import operate_request
 from raftify.objects.jobs.steps import Survived
+from raftify.raft.api.raft import Raft
 
 #: Election timeouts between two checks of the event loop.
 _CHECK_INTERVAL: Final = 0.1
@@ -47,17 +51,16 @@ class SurvivalReports:
     """Records the open attempts of the current term, and sends `Survived` at its end.
 
     Args:
-        request: sends a request to the current leader.
         election_timeout: in seconds.
     """
 
     def __init__(
         self,
-        request: Callable[[bytes], Awaitable[bytes]],
+        raft: Raft[Any],
         background: BackgroundTasks,
         election_timeout: float,
     ) -> None:
-        self._request = request
+        self._raft = raft
         self._background = background
         self._unit = election_timeout
         self._loop = asyncio.get_running_loop()
@@ -88,7 +91,8 @@ class SurvivalReports:
         self._timer = None
         self._note_blocking()
         if self._open and self._loop.time() > self._blocked_at + _BLOCKED_MEMORY * self._unit:
-            task = asyncio.create_task(self._send(term), name="raftify-survived")
+            report = Survived(term, self._raft.leadership(term).is_stopping)
+            task = asyncio.create_task(self._send(report), name="raftify-survived")
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
             self._background.add(task, "report the attempts of jobs")
@@ -115,10 +119,10 @@ class SurvivalReports:
         if now - self._checked_at > _BLOCKED * self._unit:
             self._blocked_at = now
 
-    async def _send(self, term: int) -> None:
+    async def _send(self, report: Survived) -> None:
         while True:
             try:
-                await self._request(operate_request(Survived(term)))
+                await self._raft.request(operate_request(report))
             except RaftifyError as error:
                 if self._is_stopping or isinstance(error, NodeStopped):
                     return

@@ -88,6 +88,11 @@ class Leadership:
         is_stopping = node.state.is_quitting and not node.service.is_stopping
         return bool(node.context.raw.lead_transferee) or is_stopping
 
+    @property
+    def is_stopping(self) -> bool:
+        """True from the call of `Raft.quit` on, also after the transfer that begins a stop."""
+        return self._node.state.is_quitting
+
     async def wait_until_not_transferring(self) -> None:
         """Wait until the transfer has succeeded or failed, which takes an election timeout at most.
 
