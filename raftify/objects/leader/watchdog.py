@@ -5,6 +5,10 @@ process has no descriptor to open the records, or ends before the first command,
 start. The pipeline then repeats the job or waits for it, and all callers time out. The causes are
 too many for a check of each, so this class only looks at the results of the jobs.
 
+An idle leader has no jobs. So the watchdog asks for a *probe* after 5 s without a job, and at each
+check after a failure. A probe is a job in which the executor only opens the store. It writes no
+entry. A follower runs the probe when it begins to lead.
+
 Example: each job of leader 1 raises a StorageError. After 3 s, the status has a problem of the kind
 `COMMANDS` with that error. `Replica.can_lead` is now False, so layer 1 transfers the leadership to
 a member without such a problem. Node 1 gets no further jobs, and cannot know whether the cause
@@ -23,6 +27,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -42,16 +47,32 @@ _FAILING_SECONDS: Final = 3.0
 _WAITING_SECONDS: Final = 10.0
 #: Seconds without a job after which the problem ends.
 _FORGET_SECONDS: Final = 30.0
+#: Seconds without a job until a probe. An idle child process has closed the store by then, so the
+#: probe shows whether it can open the store again.
+_PROBE_SECONDS: Final = 5.0
 
 
 class Watchdog:
-    """Follows the jobs of one `Runner`. Use it on the event loop."""
+    """Follows the jobs of one `Runner`. Use it on the event loop.
 
-    def __init__(self, replica: Replica, runner: Runner, logger: logging.Logger) -> None:
+    Args:
+        request_probe: lets the pipeline run a probe if this node leads and has no other job.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        runner: Runner,
+        request_probe: Callable[[], None],
+        logger: logging.Logger,
+    ) -> None:
         self._replica = replica
         self._runner = runner
+        self._request_probe = request_probe
         self._logger = logger
+        #: The next check. While there is none, `_probe_timer` runs.
         self._timer: asyncio.TimerHandle | None = None
+        self._probe_timer: asyncio.TimerHandle | None = None
         self._is_closed = False
         self._is_running = False
         #: A job has begun since the last check.
@@ -72,12 +93,17 @@ class Watchdog:
         self._has_begun = True
         job.add_done_callback(partial(self._on_done, requests))
         if self._timer is None:
+            self._cancel_timers()
             self._timer = job.get_loop().call_later(_INTERVAL, self._check)
 
     def close(self) -> None:
         self._is_closed = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self._cancel_timers()
+
+    def _cancel_timers(self) -> None:
+        for timer in (self._timer, self._probe_timer):
+            if timer is not None:
+                timer.cancel()
 
     def _on_done(self, requests: list[Request], job: asyncio.Future[Batch]) -> None:
         self._is_running = False
@@ -108,6 +134,7 @@ class Watchdog:
             self._report("")
 
     def _check(self) -> None:
+        loop = asyncio.get_running_loop()
         self._timer = None
         has_jobs = self._is_running or self._has_begun
         self._has_begun = False
@@ -115,7 +142,10 @@ class Watchdog:
         if self._idle_seconds >= _FORGET_SECONDS:
             self._reset()
         if not (self._is_running or self._cause or self._has_problem):
+            self._probe_timer = loop.call_later(_PROBE_SECONDS, self._request_probe)
             return
+        if not self._is_running:
+            self._request_probe()
         if has_jobs and self._runner.position() == IDLE:
             self._stalled_seconds += _INTERVAL
             if self._stalled_seconds >= (_FAILING_SECONDS if self._cause else _WAITING_SECONDS):
@@ -123,7 +153,7 @@ class Watchdog:
                     self._cause or "their thread or process does not begin: see the member's log"
                 )
                 self._report(f"this member cannot execute commands: {cause}")
-        self._timer = asyncio.get_running_loop().call_later(_INTERVAL, self._check)
+        self._timer = loop.call_later(_INTERVAL, self._check)
 
     def _report(self, text: str) -> None:
         self._has_problem = bool(text)

@@ -12,8 +12,11 @@ from unittest.mock import Mock
 
 import pytest
 
+from raftify.objects.leader import watchdog
+from raftify.objects.store.records import FileId
 from raftify.objects.store.replica import Replica
 from raftify.raft.node.shared import periodic
+from raftify.raft.wire.problem import ProblemKind
 from tests.objects.leader.hazards import Hazards
 from tests.objects.leader.single import single
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
@@ -63,6 +66,22 @@ async def test_a_member_rebuilds_records_that_another_program_has_removed(
         (tmp_path / "records" / "CURRENT").unlink()
         assert await node.call(Hazards.add) == count + 1
         assert not replica.problems
+
+
+async def test_an_idle_leader_reports_a_child_that_cannot_open_the_records(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watchdog, "_PROBE_SECONDS", 0.05)
+    monkeypatch.setattr(watchdog, "_FAILING_SECONDS", 0.25)
+    async with single(Hazards, tmp_path) as node:
+        replica = node.raft.state_machine()
+        await node.call(Hazards.add)
+        with monkeypatch.context() as patch:
+            # Only the child opens the file by this name.
+            patch.setattr(replica.records, "file_id", FileId("missing.mdb"))
+            await until(lambda: not replica.can_lead, 20)
+            assert [problem.kind for problem in replica.problems] == [ProblemKind.COMMANDS]
+        await until(lambda: not replica.problems, 20)
 
 
 async def test_a_member_without_free_threads_continues_when_it_has_some(
