@@ -161,12 +161,14 @@ class LmdbRecords:
                 raise StorageError(f"the memory map of {self.path} is being enlarged")
             written = self.summary  # before the reader begins, because a write can end meanwhile
             try:
-                with ExitStack() as on_error:
-                    transaction = on_error.enter_context(self._begin_read())
+                transaction = self._begin_read()
+                try:  # optimized: an ExitStack would cost more than the check
                     summary = _read_summary(self, transaction, transaction.id())
                     if summary.transaction < written.transaction:
-                        raise self._other_state(summary, written)
-                    on_error.pop_all()
+                        raise self._other_state(summary, written)  # noqa: TRY301 - only cleanup
+                except BaseException:
+                    transaction.abort()
+                    raise
             except lmdb.Error as error:
                 raise self.translate(error, "read") from error
             reader = _LmdbReader(self, transaction, summary)

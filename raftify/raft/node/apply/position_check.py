@@ -162,6 +162,8 @@ class PositionCheck:
         if self._condition.is_disputed:
             return self._state.applied
         disputes = self._context.activity.disputes
+        if not disputes:  # optimized: a leader gets here several times for each entry
+            return -1
         members = self._state.membership.peers
         return max((applied for i, applied in disputes.items() if i in members), default=-1)
 

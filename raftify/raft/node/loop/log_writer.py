@@ -84,6 +84,8 @@ class LogWriter:
         self._is_synced = False
         #: The start and the duration of the last sampled flushes.
         self._flushes: deque[tuple[float, float]] = deque(maxlen=3)
+        #: The median of their durations.
+        self._typical_seconds = 0.0
         #: The start of the last flush that took at least half of the typical time.
         self._typical_flush_start = -math.inf
         self._failure: BaseException | None = None
@@ -111,7 +113,7 @@ class LogWriter:
         already, it is the age of that write. The health probes send it as `disk_seconds`.
         """
         is_recent = self._flushes and now - sum(self._flushes[-1]) < _FLUSH_MEMORY
-        typical = median_low(seconds for _, seconds in self._flushes) if is_recent else None
+        typical = self._typical_seconds if is_recent else None
         return typical if self._write is None else max(typical or 0, self.stalled_for(now))
 
     def is_idle_since(self, time: float) -> bool:
@@ -193,7 +195,8 @@ class LogWriter:
             self._flushes.clear()
         if not self._flushes or max(start - self._flushes[-1][0], seconds) >= _SAMPLE_INTERVAL:
             self._flushes.append((start, seconds))
-        if 2 * seconds >= median_low(each for _, each in self._flushes):
+            self._typical_seconds = median_low(each for _, each in self._flushes)
+        if 2 * seconds >= self._typical_seconds:
             self._typical_flush_start = start
 
     def _fail(self, error: BaseException) -> None:
