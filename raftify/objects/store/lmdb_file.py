@@ -346,6 +346,16 @@ class LmdbRecords:
             self._locks.release()
             self._environment.close()
 
+    def close_if_unused(self) -> bool:
+        """Close the file, unless it has an open reader. Return True if it is closed."""
+        self._wait_for_sync()
+        with self._lock:
+            if any(reader.is_open for reader in self._readers):
+                return False
+            self._locks.release()
+            self._environment.close()
+            return True
+
     def damaged(self, problem: str) -> StorageCorrupted:
         """Report damage to `on_damage`, and return the error that the caller raises."""
         return self._unusable(f"{self.path} is damaged: {problem}")
