@@ -54,6 +54,7 @@ from raftify.concurrency.tasks import Deadline
 from raftify.core.types import Entry
 from raftify.errors import (
     DeadlineExceeded,
+    LeaderTransferring,
     NodeStopped,
     NotLeader,
     QueryFailed,
@@ -174,7 +175,7 @@ class StateComparison:
 
     async def _compare(self) -> None:
         """Run one comparison: append its entry, collect the digests, and publish the result."""
-        with suppress(NotLeader):  # the next leader compares
+        with suppress(NotLeader, LeaderTransferring):  # the next leader compares
             index = await self.append(CompareStates())
             if self._runner.persistent is not None:
                 # This digest can take minutes. The other members need about as long as this node,
