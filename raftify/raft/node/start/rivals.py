@@ -33,6 +33,9 @@ Invariants:
   has had a leader in the last 10 s, the successor has had no leader yet, or the successor has found
   a leader of this cluster. The last one lets a member restart. The old members then continue, and
   are the rival of the successor until an operator stops one of the two clusters.
+- A successor with several voters yields only to old members at addresses that it lists. If it keeps
+  its leader for 20 s without yielding, this node stops even though it has a leader. Otherwise both
+  clusters would accept writes for good.
 """
 
 from __future__ import annotations
@@ -53,6 +56,9 @@ _UNKNOWN: Final = "unknown"
 #: Seconds after its last contact with a leader in which a node does not stop for a successor. An
 #: election must not end a working cluster.
 _ELECTION_SECONDS: Final = 10.0
+#: Seconds in which a successor must yield to a working cluster. An answer of `Discovery` expires
+#: earlier, so a single answer before a partition is not sufficient to stop this node.
+_YIELD_SECONDS: Final = 20.0
 
 
 class Rivals:
@@ -82,6 +88,9 @@ class Rivals:
         self._reported_successor = ""
         #: The time of the event loop until which this node's cluster counts as working.
         self._works_until = 0.0
+        #: By address: the time since which a successor with several voters has a leader, and does
+        #: not yield.
+        self._unyielding_since: dict[str, float] = {}
         is_alone = state.membership.conf_state.voters == (state.node_id,)
         if is_alone and (settings.addresses or discovery.is_unused()):
             state.rival_uid = _UNKNOWN
@@ -99,6 +108,7 @@ class Rivals:
         state, own_uid = self._state, self._state.cluster_uid
         if self._discovery.has_leader():
             self._works_until = asyncio.get_running_loop().time() + _ELECTION_SECONDS
+        self._update_unyielding(answers)
         has_others = any(a.membership.cluster_uid not in ("", own_uid) for a in answers.values())
         has_work = has_others or state.rival_uid or self._reported_clusters
         if not has_work or not state.membership.member_ids():
@@ -145,6 +155,18 @@ class Rivals:
         state.rival_uid = rival
         if rival and state.is_leader:
             self._context.queue.put_call(self._context.raw.step_down)
+
+    def _update_unyielding(self, answers: Mapping[str, DiscoveryAnswer]) -> None:
+        """Update `_unyielding_since`."""
+        now = asyncio.get_running_loop().time()
+        self._unyielding_since = {
+            address: self._unyielding_since.get(address, now)
+            for address, answer in answers.items()
+            if self._state.cluster_uid in answer.membership.predecessor_uids
+            and len(answer.membership.conf_state.voters) > 1
+            and answer.leader_id
+            and not answer.is_yielding
+        }
 
     def _update_working_predecessors(
         self, answers: Mapping[str, DiscoveryAnswer], credible: Sequence[str]
@@ -202,17 +224,19 @@ class Rivals:
         }
 
     def _check_successor(self, answers: Mapping[str, DiscoveryAnswer], own_uid: str) -> None:
-        """Stop if `raftify-cli recover` has replaced this node's cluster, and that no longer works.
+        """Stop if `raftify-cli recover` has replaced this node's cluster; see the module docstring.
 
         Only the address of a member proves it: a copy of a data directory can be recovered on any
         machine, and can claim any address.
         """
-        is_working = asyncio.get_running_loop().time() < self._works_until
+        now = asyncio.get_running_loop().time()
+        is_working = now < self._works_until
         for peer in self._state.membership.peers.values():
             answer = answers.get(peer.address)
             if answer is None or own_uid not in answer.membership.predecessor_uids:
                 continue
-            if not (is_working or answer.is_yielding):
+            may_still_yield = now - self._unyielding_since.get(peer.address, now) < _YIELD_SECONDS
+            if not (answer.is_yielding or (is_working and may_still_yield)):
                 self._on_failed(
                     PeerRejected(
                         f"the cluster of {self._state.label} was recovered at "

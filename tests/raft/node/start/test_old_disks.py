@@ -232,6 +232,28 @@ async def test_a_larger_recovered_cluster_accepts_no_writes_beside_a_working_one
     assert [await can_write(m, timeout=1) for m in machines] == [False, True, True, False, False]
 
 
+@with_machines()
+async def test_old_members_stop_if_a_recovered_cluster_with_other_addresses_keeps_its_leader(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    """The new cluster does not list the old members, so it does not trust their answers."""
+    a, b, c, d, e = add_machines(cluster, "ABCDE", known="ABC")
+    await start(a, b, c)
+    a.crash()
+    await ready(b, c)
+    for new in (a, d, e):
+        for old in (b, c):
+            cluster.network.cut(new.name, old.name, both_ways=True)
+    recover(a)
+    set_known([a, d, e], [a, d, e])
+    await start(a, d, e)
+    await cluster.until(lambda: len(voters(a)) == 3)
+    cluster.network.heal()
+    await asyncio.sleep(40)
+    assert [type(old.failure) for old in (b, c)] == [PeerRejected, PeerRejected]
+    assert await can_write(a)
+
+
 @pytest.mark.parametrize("claims_address", [False, True])
 @with_machines()
 async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(
