@@ -11,7 +11,7 @@ import pytest
 from raftify import Cluster
 from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.state import Coordination
-from raftify.errors import Overloaded
+from raftify.errors import Overloaded, QuotaExceeded
 from raftify.raft import sessions
 from raftify.raft.api import raft
 from raftify.raft.node.loop import proposals
@@ -124,3 +124,27 @@ async def test_the_registrations_of_a_member_leave_room_for_other_sessions(
 
     async with members.cluster.client() as client:
         await node.call(write)
+
+
+@simulated_service(invariants=False)
+async def test_writes_do_not_wait_behind_entries_that_no_follower_can_store(
+    members: ServiceMembers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(proposals, "_MAX_UNAPPLIED_ENTRIES", 2)
+    for node in await members.roles():
+        node.storage.size_bytes = 1 << 30
+        await members.restart(node)
+        await members.cluster.wait_applied()
+    leader, *followers = await members.roles()
+    await members.call(leader, Coordination.grant, 60.0, 0)
+    for node in followers:
+        node.storage.size_bytes = 1
+        await node.call(lambda _, quota=node.runtime.quota: quota.measure())  # type: ignore[misc]
+    blocked = flood(leader, [b"x"] * 2, 60)
+    await asyncio.sleep(1)  # the followers report their space
+    assert not blocked.done()
+    results = await flood(leader, [b"x"] * 3, 0.3)
+    assert [type(result) for result in results] == [QuotaExceeded] * 3
+    for node in followers:
+        node.storage.size_bytes = 1 << 30
+    await blocked
