@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from raftify.errors import ConfigError
 from raftify.errors.arguments import MAX_SECONDS, signature_of
 from raftify.objects.jobs.effect_runs import call_function
-from raftify.objects.jobs.steps import EndEffect
+from raftify.objects.jobs.steps import BeginEffect, EndEffect
 from raftify.objects.state.context import EFFECT_CONTEXT, Context
 from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure
 from raftify.objects.state.jobs.scheduling import check_call_size
@@ -184,13 +184,32 @@ class RecordedEffect:
         arguments = ", ".join(f"{name}={value!r}" for name, value in self.arguments.items())
         return f"<effect {self.function.name}({arguments})>"
 
+    def begin(self) -> None:
+        """Begin the effect without an outcome, so that it is too late for `context().cancel`.
+
+        A cluster does this as soon as the effect is due. `call`, `succeed` and `fail` include it.
+
+        Raises:
+            ConfigError: the job was cancelled or replaced before, so a cluster would not run it.
+        """
+        if self.key in self._driver.begun:
+            return
+        if self._stored_effect() is None:
+            raise ConfigError(
+                f"{self!r:.200} was cancelled or replaced before it began, so it never runs. To "
+                "test a command that comes too late, call `begin()` before that command"
+            )
+        self._driver.submit(BeginEffect(self._job.name, self.key))
+        self._driver.begun.add(self.key)
+
     def succeed(self, result: object = None) -> None:
         """Pass `result` to the command of `then`. Run it and other due timers like `advance(0)`.
 
         For a dead letter, this is the outcome of the attempt after an operator's `jobs retry`.
 
         Raises:
-            ConfigError: the command does not accept `result`, or the effect has an outcome already.
+            ConfigError: the command does not accept `result`, the effect has an outcome already, or
+                it cannot `begin`.
         """
         self._end(result, None)
         self._clock.advance(0)
@@ -210,8 +229,9 @@ class RecordedEffect:
     def call(self) -> Any:
         """Call the real function with its `context().key`, for example with a fake provider.
 
-        Return its result, which a test awaits if the function is `async`. The job does not change.
+        Return its result, which a test awaits if the function is `async`. It is no outcome yet.
         """
+        self.begin()
         context = Context(self._driver.revision(), *self._clock._read())
         context._key = self.key
         result = copy_context().run(call_function, self.function, self._job, context)
@@ -223,7 +243,8 @@ class RecordedEffect:
         return stored if stored is not None and stored.effect else None
 
     def _end(self, result: object, error: BaseException | None) -> None:
-        """After a cancellation, the outcome is dropped as in a cluster."""
+        """Store the outcome. After `cancel(force=True)`, it has no job, as in a cluster."""
+        self.begin()
         stored = self._stored_effect()
         job, then = stored or self._job, self._then
         if stored is None and job.key in self._driver.ended:

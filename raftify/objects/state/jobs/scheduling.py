@@ -10,15 +10,17 @@ pending jobs into changes of records (`store/jobs.py`), and the leader later run
 Each job has a key and a name. The key is a UUID that is computed from the cluster uid, the revision
 and the job's number in its command. The name is the key, unless the program chooses one. For
 example, revision 7 schedules a timer with the name "expire-17". Revision 9 uses this name again,
-which replaces the timer by one with a new key. `cancel("expire-17")` deletes it. An effect that
-has begun can still happen after its job was replaced or cancelled, but its `then` does not run.
+which replaces the timer by one with a new key. `cancel("expire-17")` deletes it.
+
+An effect that has begun cannot be undone: the customer may be charged already. So `cancel` leaves
+its job alone and returns False, and the program gets the outcome through `then`.
 
 Invariants:
 
 - At most one stored job has a given name, and no two committed jobs have the same key.
-- A dead letter is a job that has failed finally, and waits for an operator. If a new job takes the
-  name of a dead letter, the dead letter stays, and is renamed to its own key. If a job has that
-  name, a number is added to it. `cancel` deletes a dead letter like any other job.
+- After an effect has begun, a command can delete its job only with `cancel(force=True)`.
+- A new job never deletes a job whose effect has begun, or a dead letter, which is a job that has
+  failed finally. If it takes their name, they stay under `REPLACED_PREFIX` and their key.
 - The arguments are encoded when the job is scheduled, so later changes of them have no effect.
 """
 
@@ -27,7 +29,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from hashlib import blake2b
-from itertools import chain, count
 from typing import (
     Any,
     ClassVar,
@@ -47,7 +48,14 @@ from msgspec import structs
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
 from raftify.objects.state.jobs.effects import EffectFunction, method_for_job
-from raftify.objects.store.jobs import MAX_NAME_BYTES, PERIODIC_PREFIX, JobRecord, Jobs, JobState
+from raftify.objects.store.jobs import (
+    MAX_NAME_BYTES,
+    PERIODIC_PREFIX,
+    REPLACED_PREFIX,
+    JobRecord,
+    Jobs,
+    JobState,
+)
 from raftify.objects.values.methods import Method
 
 P = ParamSpec("P")
@@ -129,15 +137,17 @@ class Scheduled:
     def named(self, name: str) -> Self:
         """Give the job a name for `context().cancel`. It replaces an earlier job with this name.
 
-        A dead letter with this name stays for the operator, and gets its key as its name. If
-        that is the given name, it gets the key with a number, such as "-2".
+        If the effect of the earlier job has begun, that job only loses its name. It continues, and
+        its `then` runs. A dead letter stays, too. Operators see both as "replaced:" and the key.
 
         Raises:
-            ConfigError: the name is empty or has more than 200 bytes, or the job has one already.
+            ConfigError: the name is empty, reserved or longer than 200 bytes, or the job has one.
         """
         if self._job.name != self._job.key:
             raise ConfigError(f"this job has the name {self._job.name!r} already")
-        self._change(name=check_job_name(name))
+        if check_job_name(name).startswith(REPLACED_PREFIX):
+            raise ConfigError(f"names that begin with {REPLACED_PREFIX!r} belong to replaced jobs")
+        self._change(name=str(name))
         return self
 
     def _change(self, **values: object) -> None:
@@ -229,13 +239,16 @@ class JobChanges:
         job = structs.replace(job, effect=method.name, effect_call=call)
         return ScheduledEffect[Any](self, job)
 
-    def cancel(self, name: object) -> bool:
-        """Delete the pending or stored job with this name. Return False if there is none."""
+    def cancel(self, name: object, *, force: bool) -> bool:
+        """Delete the pending or stored job with this name; see `Context.cancel`."""
         name = check_job_name(name)
         if name in self.jobs:
             job = self.jobs[name]
         else:
-            self._stored.replace(job := self._stored.get(name), None)
+            job = self._stored.get(name)
+            if job is not None and job.has_begun and not force:
+                return False
+            self._stored.replace(job, None)
         self.jobs[name] = None
         return job is not None
 
@@ -247,12 +260,10 @@ class JobChanges:
             # The key of a new job is unique, so no stored job has it as its name.
             old = None if job is not None and name == job.key else stored.get(name)
             stored.replace(old, job)
-            # Keep a replaced dead letter, under its key. Otherwise a job that is scheduled each
-            # night would delete the failure of the night before.
-            if old is not None and old.state is JobState.DEAD:
-                names = chain([old.key], (f"{old.key}-{number}" for number in count(2)))
-                free = next(each for each in names if stored.get(each) is None)
-                stored.replace(None, structs.replace(old, name=free))
+            # An effect that has begun must deliver its outcome. A dead letter stays, because a job
+            # that is scheduled each night would otherwise delete the failure of the night before.
+            if old is not None and (old.has_begun or old.state is JobState.DEAD):
+                stored.replace(None, structs.replace(old, name=REPLACED_PREFIX + old.key))
         return stored
 
     def _time_of(self, when: object) -> float | None:
