@@ -191,7 +191,7 @@ class _Run:
         access, name = self.state._raftify_transaction, getattr(self.invariant, "__name__", "")
         code = f"{name if name.isidentifier() else 'invariant'}(state)"
         try:
-            holds = run_function(self.definition, access.records, self.invariant, access.context)
+            holds = run_function(access.for_calls, access.records, self.invariant, access.context)
         except Exception as error:
             self.lines.append(code)
             message = f"the invariant raised {type(error).__name__} {when}: {error}"
