@@ -41,7 +41,7 @@ class MatchClient:
 
     async def place_many(self, orders: Sequence[Command]) -> list[Result | RaftifyError]:
         """Send several commands at once. They are executed in this order."""
-        results = await self._client.propose_many(orders)
+        results = await self._client.propose_many(orders, return_exceptions=True)
         return [r if isinstance(r, RaftifyError) else decode_result(r) for r in results]
 
     async def cancel(self, order_id: str) -> Result:

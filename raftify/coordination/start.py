@@ -23,7 +23,7 @@ from raftify.coordination.primitives.cluster import Cluster
 from raftify.coordination.primitives.remote_events import RemoteEvents
 from raftify.coordination.store.callers import MemberCaller, StoreCaller
 from raftify.coordination.store.watches import WatchHub
-from raftify.errors.arguments import seconds, user_path
+from raftify.errors.arguments import user_path
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config
 from raftify.raft.config.protection import (
@@ -39,7 +39,7 @@ def connect(
     cluster: str | Iterable[str],
     /,
     *,
-    timeout: float = 10.0,
+    timeout: float | None = None,
     secret: Secrets | None = None,
     insecure: bool = False,
     config: Config | None = None,
@@ -55,15 +55,14 @@ def connect(
 
     Args:
         cluster: `host:port` of one or more members.
-        timeout: seconds for each request, with its retries. It does not limit the wait for a lock.
-        secret, insecure: see `create_client`.
-        config: its TLS settings and message sizes apply to the client.
+        timeout: seconds for each request, with its retries; by default `Config.proposal_timeout`.
+            It does not limit the wait for a lock.
+        secret, insecure, config: see `create_client`.
 
     Raises:
         ConfigError: an argument is invalid.
     """
     addresses: Any = [*cluster] if isinstance(cluster, Iterator) else cluster
-    timeout = seconds(timeout, 10.0)
     config = with_environment(with_arguments(config, secret, insecure=insecure))
     new_client = partial(create_client, addresses, timeout=timeout, config=config)
     return Cluster(RemoteBackend(new_client, config))

@@ -26,8 +26,7 @@ class Client(StateCaller[S]):
 
     Args:
         cluster: `host:port` of one or more members.
-        secret, insecure: see `create_client`.
-        config: its TLS settings, message sizes and `proposal_timeout` apply to the client.
+        secret, insecure, config: see `create_client`.
 
     Raises:
         ConfigError: an argument is invalid.
@@ -45,7 +44,7 @@ class Client(StateCaller[S]):
     ) -> None:
         config = with_arguments(config, secret, insecure=insecure)
         super().__init__(state, config)
-        self._client = create_client(cluster, timeout=self._config.proposal_timeout, config=config)
+        self._client = create_client(cluster, config=config)
         self._connect(self._client)
 
     @property

@@ -73,7 +73,7 @@ class MatchApi:
         value = parse_json(await read_body(request, MAX_BODY_BYTES))
         if not isinstance(value, list):
             return result_response(await self._raft.propose(parse_order(value)))
-        results = await self._raft.propose_many(parse_orders(value))
+        results = await self._raft.propose_many(parse_orders(value), return_exceptions=True)
         return JSONResponse([result_as_json(result) for result in results])
 
     async def cancel_order(self, request: Request) -> Response:

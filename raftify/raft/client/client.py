@@ -31,7 +31,7 @@ from collections.abc import (
     Sequence,
 )
 from dataclasses import dataclass
-from typing import Final, Self, TypeVar, cast
+from typing import Final, Literal, Self, TypeVar, cast, overload
 
 from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.tasks import Deadline
@@ -54,7 +54,7 @@ from raftify.raft.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracke
 from raftify.raft.client.leader_call import LeaderCall, NodeRequest
 from raftify.raft.client.membership import MembershipChanges, first_members
 from raftify.raft.client.payloads import message as checked_message
-from raftify.raft.client.payloads import payload, payloads
+from raftify.raft.client.payloads import only_results, payload, payloads
 from raftify.raft.client.session import Session
 from raftify.raft.client.spread_reads import SpreadReads
 from raftify.raft.config import Config, TlsConfig
@@ -99,7 +99,7 @@ class _OpenStream:
 def create_client(
     addr: str | Sequence[str],
     *,
-    timeout: float = 10.0,
+    timeout: float | None = None,
     cluster_id: str = "",
     secret: Secrets | None = None,
     insecure: bool = False,
@@ -117,11 +117,16 @@ def create_client(
 
     Args:
         addr: `host:port` of one or more members.
-        timeout: default timeout of a call in seconds, including all retries.
-        cluster_id: reject nodes of other clusters. By default the first node that answers decides.
+        timeout: default timeout of a call in seconds, including all retries. By default it is
+            `Config.proposal_timeout`, and for a change of the membership or of the leader
+            `Config.conf_change_request_timeout`.
+        cluster_id: reject nodes of other clusters; by default `Config.cluster_id`. If neither is
+            set, the first node that answers decides.
         secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
         insecure: ignore these two variables, to call a cluster without a secret.
-        config: the TLS and message size settings apply to the client.
+        config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, `spread_reads`, the
+            timeouts of calls, and the sizes of messages. It accepts the settings for nodes, so that
+            a program can use one `Config` for both.
         connect: opens a connection to a node; for tests.
         source: random source of the retry delays; for tests.
 
@@ -141,15 +146,28 @@ def create_client(
         raise ConfigError(f"connect must be a function of an address, not {connect!r:.60}")
     if source is not None and not isinstance(source, random.Random):
         raise ConfigError(f"source must be a random.Random, not {source!r:.60}")
-    text("cluster_id", cluster_id)
     return RaftServiceClient(
-        EndpointTracker(seeds, settings, connect, cluster_id),
-        timeout=checked_seconds(timeout, 10.0),
+        EndpointTracker(seeds, settings, connect, _wanted_cluster(cluster_id, settings)),
+        timeout=checked_seconds(timeout, settings.proposal_timeout),
+        change_timeout=checked_seconds(timeout, settings.conf_change_request_timeout),
         attempt_timeout=settings.request_timeout,
         source=source if source is not None else random.Random(),
         tls=settings.tls,
         spread_reads=settings.spread_reads,
     )
+
+
+def _wanted_cluster(argument: str, config: Config) -> str:
+    """Return the name of the cluster that the client must use, or "" for any name."""
+    text("cluster_id", argument)
+    if config.cluster_id == Config.cluster_id:
+        return argument
+    if argument not in ("", config.cluster_id):
+        raise ConfigError(
+            f"cluster_id is {argument!r}, but Config.cluster_id is {config.cluster_id!r}: remove "
+            "one of them"
+        )
+    return config.cluster_id
 
 
 class RaftServiceClient(MembershipChanges):
@@ -180,6 +198,7 @@ class RaftServiceClient(MembershipChanges):
         endpoints: EndpointTracker,
         *,
         timeout: float,
+        change_timeout: float,
         attempt_timeout: float,
         source: random.Random,
         tls: TlsConfig | None = None,
@@ -188,6 +207,7 @@ class RaftServiceClient(MembershipChanges):
         self._tls = tls
         self._endpoints = endpoints
         self._timeout = timeout
+        self._default_change_timeout = change_timeout
         self._attempt_timeout = attempt_timeout
         self._random = source
         self._spread = SpreadReads(endpoints, source) if spread_reads else None
@@ -228,21 +248,49 @@ class RaftServiceClient(MembershipChanges):
             lambda node, remaining: node.propose(wanted, timeout=remaining), timeout
         )
 
+    @overload
     async def propose_many(
-        self, data: Sequence[bytes | AbstractLogEntry], *, timeout: float | None = None
-    ) -> list[bytes | RaftifyError]:
-        """Replicate many entries; return the result or the error of each, in the order of `data`.
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[bytes]: ...
+    @overload
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: bool,
+    ) -> list[bytes | RaftifyError]: ...
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: bool = False,
+    ) -> list[bytes] | list[bytes | RaftifyError]:
+        """Replicate many entries; return the result of each, in the order of `data`.
+
+        Args:
+            return_exceptions: return the error of a failed entry in the place of its result.
 
         Raises:
             ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+            RaftifyError: an error of `propose`, if all entries have failed with its class.
+            OutcomeUnknown: other failures. The entries are no transaction, so some of them can
+                have taken effect. The first error is the `__cause__`.
         """
         wanted = payloads(data)
+        check_bool("return_exceptions", return_exceptions)
         limit = checked_seconds(timeout, self._timeout)
         results = await asyncio.gather(
             *(self.propose(entry, timeout=limit) for entry in wanted),
             return_exceptions=True,
         )
-        return [_result_or_error(result) for result in results]
+        outcomes = [_result_or_error(result) for result in results]
+        return outcomes if return_exceptions else only_results(outcomes)
 
     def session(self, *, urgent: bool = False) -> Session:
         """Return a new `Session`, whose `propose` retries after failures without duplicates.
@@ -479,7 +527,8 @@ class RaftServiceClient(MembershipChanges):
         for peer in moved:
             check_peer(peer)
         await self._on_leader(
-            lambda node, remaining: node.set_peers(moved, timeout=remaining), timeout
+            lambda node, remaining: node.set_peers(moved, timeout=remaining),
+            self._change_timeout(timeout),
         )
 
     async def request_id(
@@ -495,7 +544,7 @@ class RaftServiceClient(MembershipChanges):
         """
         address = reachable_address("raft_addr", raft_addr)
         text("identity", identity)
-        seconds = checked_seconds(timeout, self._timeout)
+        seconds = self._change_timeout(timeout)
         earlier = EarlierEffect()
 
         async def request(node: RemoteNode, remaining: float) -> ClusterJoinTicket:
@@ -527,7 +576,7 @@ class RaftServiceClient(MembershipChanges):
         async def transfer(node: RemoteNode, remaining: float) -> int:
             return await node.transfer_leader(node_id or INVALID_ID, timeout=remaining)
 
-        leader_id = await self._on_leader(transfer, timeout)
+        leader_id = await self._on_leader(transfer, self._change_timeout(timeout))
         self._endpoints.follow(self._endpoints.address_of(leader_id))
         return leader_id
 
@@ -549,7 +598,8 @@ class RaftServiceClient(MembershipChanges):
         """
         wanted = first_members(members)
         return await self._on_node(
-            lambda node, remaining: node.initialize(wanted, timeout=remaining), timeout
+            lambda node, remaining: node.initialize(wanted, timeout=remaining),
+            self._change_timeout(timeout),
         )
 
     async def metrics(self, *, timeout: float | None = None) -> Metrics:
@@ -693,7 +743,7 @@ class RaftServiceClient(MembershipChanges):
         return result
 
     def _change_timeout(self, timeout: float | None) -> float:
-        return checked_seconds(timeout, self._timeout)
+        return checked_seconds(timeout, self._default_change_timeout)
 
 
 def _result_or_error(result: bytes | BaseException) -> bytes | RaftifyError:

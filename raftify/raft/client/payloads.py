@@ -3,12 +3,16 @@
 `payload` returns the bytes of a proposal, a query or a request. It accepts bytes, a `bytearray`, a
 `memoryview`, or an `AbstractLogEntry`, which it encodes. `message` checks that a Raft `Message` can
 be serialized. A wrong type raises ConfigError. The size of a payload is not checked here.
+
+`only_results` turns the errors of single entries into the error of `propose_many`.
 """
 
 from __future__ import annotations
 
+from typing import cast
+
 from raftify.core.types import Message, MessageType
-from raftify.errors import ConfigError
+from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError
 from raftify.errors.arguments import as_list, short_repr
 from raftify.raft.state_machine import AbstractLogEntry
 from raftify.raft.wire import codec
@@ -51,3 +55,25 @@ def message(value: object) -> Message:
 def payloads(data: object) -> list[bytes]:
     """Return the bytes of several proposals; see `payload`."""
     return [item if type(item) is bytes else payload(item) for item in as_list("data", data)]
+
+
+def only_results(outcomes: list[bytes | RaftifyError]) -> list[bytes]:
+    """Return the results of several proposals, or raise an error that is true for all of them.
+
+    The error of one entry can be wrong for the call. After `Rejected`, a program may repeat the
+    call, and would then apply the successful entries twice.
+    """
+    errors = [outcome for outcome in outcomes if isinstance(outcome, RaftifyError)]
+    if not errors:
+        return cast("list[bytes]", outcomes)
+    first = errors[0]
+    is_common = all(type(outcome) is type(first) for outcome in outcomes)
+    if is_common and isinstance(first, LocalApplyPending):
+        raise LocalApplyPending(str(first), result=[vars(error)["result"] for error in errors])
+    if is_common:
+        raise first
+    raise OutcomeUnknown(
+        f"{len(errors)} of {len(outcomes)} entries have failed, and the others have taken effect. "
+        "Pass return_exceptions=True to get the outcome of each entry. The first failure is that "
+        f"of data[{outcomes.index(first)}], {type(first).__name__}: {first}"
+    ) from first

@@ -82,7 +82,8 @@ class Config:
         raft_config: options of the Raft algorithm, such as `election_tick`, `pre_vote` and
             `read_only_option`. Options that only a direct user of `RawNode` can use are rejected.
         cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
-            each other. Set it if several clusters run in one network.
+            each other. Set it if several clusters run in one network. A client rejects the nodes of
+            another cluster, unless it has the default name.
         initial_peers: all initial members, including this node, to create a cluster without
             joining. The value must be the same on all nodes, because it determines the first
             membership. It is used only if the log is empty.

@@ -32,7 +32,9 @@ def slow_down(node: SimulatedNode[Any], *, per_entry: float = 0, per_byte: float
 
 
 def flood(node: SimulatedNode[Any], entries: list[bytes], timeout: float) -> asyncio.Future[Any]:
-    return asyncio.ensure_future(node.call(lambda r: r.propose_many(entries, timeout=timeout)))
+    return asyncio.ensure_future(
+        node.call(lambda r: r.propose_many(entries, timeout=timeout, return_exceptions=True))
+    )
 
 
 @pytest.mark.parametrize("fault", ["many entries", "large entries", "slow follower"])

@@ -88,7 +88,7 @@ RAFT: Final[Table] = {
         "term": "term",
         "wait_for_apply": "flag",
     },
-    "propose_many": {"data": "payloads", "timeout": "timeout"},
+    "propose_many": {"data": "payloads", "timeout": "timeout", "return_exceptions": "flag"},
     "propose_nowait": {"data": "payload", "timeout": "timeout"},
     "query": {"data": "query", "stale": "flag", "timeout": "timeout"},
     "read_index": _TIMED,
@@ -133,7 +133,7 @@ WAIT: Final[Table] = {
 CLIENT: Final[Table] = {
     "close": {},
     "propose": {"data": "payload", "timeout": "timeout"},
-    "propose_many": {"data": "payloads", "timeout": "timeout"},
+    "propose_many": {"data": "payloads", "timeout": "timeout", "return_exceptions": "flag"},
     "query": {"data": "query", "stale": "flag", "timeout": "timeout"},
     "read_index": _TIMED,
     "session": {"urgent": "flag"},

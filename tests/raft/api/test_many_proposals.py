@@ -7,8 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from raftify.errors import ConfigError, NodeStopped, NoLeader, ProposalTooLarge
+from raftify.errors import ConfigError, NodeStopped, NoLeader, OutcomeUnknown, ProposalTooLarge
+from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import LocalCluster, LocalNode
+from tests.support.simulation import simulated
 
 pytestmark = pytest.mark.real
 
@@ -20,12 +22,26 @@ async def test_each_proposal_has_its_own_result(tmp_path: Path, on_leader: bool)
         node = leader if on_leader else follower
         data = [f"e{n}".encode() for n in range(200)]
         data[100] = b"x" * 1001
-        results = await node.raft.propose_many(data)
+        results = await node.raft.propose_many(data, return_exceptions=True)
         error = results[100]
         assert isinstance(error, ProposalTooLarge)
         expected = [f"e{n}:1".encode() for n in range(200)]
         assert [*results[:100], *results[101:]] == [*expected[:100], *expected[101:]]
         assert leader.machine.order[-199:] == [r.decode()[:-2] for r in expected if r != b"e100:1"]
+
+
+@simulated(1, max_proposal_bytes=1000)
+async def test_a_failed_entry_raises(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    large = b"x" * 1001
+    async with cluster.client() as client:
+        for target in (node.raft, client):
+            with pytest.raises(ProposalTooLarge):
+                await target.propose_many([large, large])
+            # `Rejected` would allow a repetition, which would apply the first entry twice.
+            with pytest.raises(OutcomeUnknown, match=r"1 of 2 entries .* data\[1\]") as raised:
+                await target.propose_many([b"a", large])
+            assert isinstance(raised.value.__cause__, ProposalTooLarge)
 
 
 async def test_nothing_is_proposed_if_one_argument_is_invalid(node: LocalNode) -> None:
@@ -43,7 +59,9 @@ async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None
                 await node.stop()
                 cluster.nodes.pop(node.id)
         await follower.raft.wait(20).until(lambda m: not m.leader_id, "the loss of the leader")
-        results = await follower.raft.propose_many([b"e1", b"e2"], timeout=0.2)
+        results = await follower.raft.propose_many(
+            [b"e1", b"e2"], timeout=0.2, return_exceptions=True
+        )
         assert [type(result) for result in results] == [NoLeader, NoLeader]
 
 

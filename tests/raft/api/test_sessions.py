@@ -163,7 +163,7 @@ async def test_limits_and_invalid_headers(
     with pytest.raises(RejectEntry, match="reserved"):
         await node.raft.propose(SESSION_PREFIX + b"short")
     forged_time = SESSION_PREFIX + b"\xff" * 17 + sessions.CLOCK_ENTRY[25:]
-    await node.raft.propose_many([forged_time] * 2)
+    await node.raft.propose_many([forged_time] * 2, return_exceptions=True)
     assert await node.raft.propose(request(ids[-1], 1 << 63, 1 << 63)) == b"a:1"
 
 

@@ -8,7 +8,8 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, NoLeader, PeerRejected
+from raftify import create_client
+from raftify.errors import ConfigError, DeadlineExceeded, NoLeader, PeerRejected
 from raftify.raft.peers import Membership
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
@@ -277,3 +278,15 @@ async def test_a_rejected_address_is_named() -> None:
         with pytest.raises(PeerRejected, match=f"{address_of(1)} .*unique id is two.* cluster one"):
             await client.propose(b"2")
         assert {(r.cluster_id, r.cluster_uid) for r in cluster.remotes} == {("test", "one")}
+
+
+@simulated(1, cluster_id="shop")
+async def test_a_client_checks_the_cluster_id_of_its_config(cluster: SimulatedCluster) -> None:
+    await cluster.leader()
+    with patch.object(cluster, "config", replace(cluster.config, cluster_id="bank")):
+        client = cluster.client()
+    async with client:
+        with pytest.raises(PeerRejected, match="'bank'"):
+            await client.propose(b"a")
+    with pytest.raises(ConfigError, match="remove one of them"):
+        create_client("a:1", cluster_id="bank", config=cluster.config)

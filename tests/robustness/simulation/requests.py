@@ -104,7 +104,7 @@ async def propose_many(
         data.append(workload.encode(operations[-1], number))
     try:
         async with asyncio.timeout(cancel_after):
-            results = await node.raft.propose_many(data, timeout=_TIMEOUT)
+            results = await node.raft.propose_many(data, timeout=_TIMEOUT, return_exceptions=True)
     except (RaftifyError, TimeoutError):
         for call in calls:
             call.unknown()
@@ -231,7 +231,9 @@ async def concurrent_proposals_by_client(context: RunContext, random: Random) ->
     async with _connect(context) as client:
         try:
             async with asyncio.timeout(random.choice([0.05, *[10.0] * 9])):
-                results = await client.propose_many([data for _, data, _ in writes])
+                results = await client.propose_many(
+                    [data for _, data, _ in writes], return_exceptions=True
+                )
         except (RaftifyError, TimeoutError) as error:
             raise NotPossible("the client received no response") from error
     for (operation, _, call), result in zip(writes, results, strict=True):

@@ -48,7 +48,7 @@ def test_a_rejected_entry_fails_one_request(machine: type[Tally]) -> None:
             for caller in (leader.raft, other.raft, client):
                 with pytest.raises(RejectEntry, match=r"^two lines$"):
                     await caller.propose(b"two\nlines")
-                results = await caller.propose_many([b"1", b"", b"2"])
+                results = await caller.propose_many([b"1", b"", b"2"], return_exceptions=True)
                 assert [type(result) for result in results] == [bytes, RejectEntry, bytes]
         assert await cluster.converge() == before + 12  # no retries
         for node in cluster.running():
@@ -78,7 +78,7 @@ def test_a_persistent_state_needs_no_index_of_a_rejected_entry() -> None:
     async def scenario(cluster: SimulatedCluster[PersistentDigits]) -> None:
         (node,) = await cluster.start(1)
         for count in (1, 2, 3):
-            result, _ = await node.raft.propose_many([b"1", b"x"])
+            result, _ = await node.raft.propose_many([b"1", b"x"], return_exceptions=True)
             assert result == b"1:%d" % count
             if count == 2:
                 await node.raft.make_snapshot()

@@ -34,7 +34,7 @@ async def test_the_result_is_known_if_the_local_apply_is_late(
         await node.raft.propose(b"b", timeout=2)
     assert caught.value.result == b"b:1"
     assert not isinstance(caught.value, OutcomeUnknown)
-    (many,) = await node.raft.propose_many([b"c"], timeout=2)
+    (many,) = await node.raft.propose_many([b"c"], timeout=2, return_exceptions=True)
     assert isinstance(many, LocalApplyPending)
     assert many.result == b"c:1"
     node.unstall()
