@@ -3,7 +3,7 @@
 state.py        `State`, `command` and `query`
 memory.py       the records of an instance that a test creates
 transaction.py  runs a command or a read, and collects the changes
-checks.py       finds a read that changes the state, and an object in two places
+checks.py       finds a read that changes the state, an object in two places, and similar faults
 definition.py   the fields and methods of a class
 table.py        `Table`
 context.py      `context`, and the limits of a running command

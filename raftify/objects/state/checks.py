@@ -1,13 +1,18 @@
 """Finds code that works on plain objects, but would give another answer on stored records.
 
 Each record is decoded for one transaction, and only the changes of a command are encoded and
-stored. That differs from plain Python in these cases, so the transaction fails in each of them:
+stored. So the transaction fails in these cases:
 
 - **A read changes the state.** Its changes are not stored, so two callers of a query with
   `self.next_id += 1` would get the same id. An assignment or a deletion fails at once. A change in
   place is found at the end of the read, which encodes the objects again (`LoadedRecords`).
 - **A command leaves one mutable object in two places.** After `self.history[n] = order`, the next
   command would get two orders, and change only one of them (`describe_shared`).
+- **A command breaks a limit**, such as `Field(ge=0)`. The class promises the limit to each reader
+  of the record (`describe_violation`).
+- **A command changes a class attribute**, such as a `ClassVar` list. Only the process that runs
+  the command would have the change. Only the test tools look for this, because it costs time for
+  each attribute (`ClassAttributes`).
 
 Invariants:
 
@@ -17,11 +22,15 @@ Invariants:
 
 from __future__ import annotations
 
+import dataclasses
+import operator
 import sys
+from collections import deque
 from collections.abc import Iterable
-from itertools import islice
+from itertools import count, islice
 from typing import Any, Final, NamedTuple
 
+from raftify.objects.values.limits import LimitedRecord, new_violation
 from raftify.objects.values.shape import Field
 
 #: A read on a node compares this number of records, the last ones that it has used. That finds
@@ -33,18 +42,24 @@ _KEPT_BYTES: Final = 16 << 10
 #: An estimate of the memory for the objects of a record, in addition to its stored bytes.
 _OBJECT_BYTES: Final = 512
 
+#: The classes of these packages are bases of the user's classes. Their attributes are not compared.
+_LIBRARIES: Final = ("abc", "builtins", "pydantic", "typing")
+
 
 class Record(NamedTuple):
     """A plain field or a record of a table, at the end of a command.
 
     Attributes:
         key: the stored key.
-        value: the current object. It is meaningless if the command has deleted the record.
+        value: the current object. It has a meaning only if the record `exists`.
+        old: the bytes before the command, or None if there was no record.
     """
 
     field: Field
     key: bytes
     value: Any
+    old: bytes | None
+    exists: bool = True
 
 
 class LoadedRecords:
@@ -105,7 +120,7 @@ class LoadedRecords:
 def describe_shared(records: Iterable[Record]) -> str:
     """Return the error text for `records`, in which one mutable object occurs twice."""
     places: dict[int, str] = {}
-    for field, key, value in records:
+    for field, key, value, _, _ in records:
         for place, part in field.codec.parts.with_paths(value, field.place(key)):
             if id(part) in places:
                 return (
@@ -116,3 +131,95 @@ def describe_shared(records: Iterable[Record]) -> str:
                 )
             places[id(part)] = place
     raise AssertionError("no object occurs twice")
+
+
+def describe_violation(records: Iterable[Record]) -> str | None:
+    """Return the error text if a command has broken a limit in `records`, or None."""
+    violation = new_violation(
+        LimitedRecord(
+            field.place(key),
+            field.codec.limited_form,
+            old=[] if old is None else [field.codec.decode(old)],
+            new=[value] if exists else [],
+        )
+        for field, key, value, old, exists in records
+        if field.codec.limited_form is not None
+    )
+    if violation is None:
+        return None
+    return (
+        f"{violation}. Check the value in the command, and raise an exception from its `raises`. "
+        "If the value is right, change the limit"
+    )
+
+
+class ClassAttributes:
+    """Remembers the attributes of `classes` and of their bases, to find a later change.
+
+    It looks into built-in containers, dataclasses and pydantic models. Other objects, such as a
+    logger, a lock or a mock, change in normal use, so only their identity counts.
+    """
+
+    def __init__(self, classes: Iterable[type]) -> None:
+        bases = (base for kind in classes for base in kind.__mro__)
+        self._classes = [
+            base
+            for base in dict.fromkeys(bases)
+            if base.__module__.partition(".")[0] not in _LIBRARIES
+        ]
+        self._before = self._contents()
+
+    def describe_change(self) -> str | None:
+        """Return the error text if an attribute has changed since the constructor, or None."""
+        after = self._contents()
+        for owner, name in self._before | after:
+            old = self._before.get((owner, name))
+            new = after.get((owner, name))
+            if old is None or new is None or not old.is_same(new):
+                return (
+                    f"it changes the class attribute {owner.__name__}.{name}, which is not "
+                    "replicated: only the process that runs the command would have the change. "
+                    "Make it a field, or change a copy. For a cache, use `functools.cache`"
+                )
+        return None
+
+    def _contents(self) -> dict[tuple[type, str], _Content]:
+        return {
+            (owner, name): _Content(value)
+            for owner in self._classes
+            for name, value in [*vars(owner).items()]
+            if not name.startswith(("__", "_raftify", "_abc_"))
+        }
+
+
+class _Content:
+    """All objects in a value at one moment. The value can have any type, and can contain itself."""
+
+    def __init__(self, value: object) -> None:
+        self._objects: list[Any] = [value]
+        #: What the identity of the objects does not show: sizes, bytes, and the value of a counter.
+        self._details: list[object] = []
+        seen = set[int]()
+        for item in self._objects:  # the list grows in this loop
+            if id(item) not in seen:
+                seen.add(id(item))
+                self._add_parts(item)
+                self._details.append(len(self._objects))
+
+    def _add_parts(self, item: Any) -> None:
+        kind = type(item)
+        if issubclass(kind, dict):
+            self._objects += [*item, *item.values()]
+        elif issubclass(kind, list | tuple | set | frozenset | deque):
+            self._objects += item
+        elif issubclass(kind, bytearray | count):
+            self._details.append(repr(item))
+        elif dataclasses.is_dataclass(kind):
+            self._objects += [getattr(item, each.name, None) for each in dataclasses.fields(kind)]
+        elif hasattr(kind, "__pydantic_root_model__"):
+            self._objects += [vars(item).get(name) for name in kind.model_fields]
+
+    def is_same(self, other: _Content) -> bool:
+        return self._details == other._details and all(
+            map(operator.is_, self._objects, other._objects)
+        )

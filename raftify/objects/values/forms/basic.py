@@ -8,9 +8,9 @@ scalars, literals, enums, containers, unions and `Any`. `classes.py` has those o
 fields.
 
 A form refuses a value of another class, also a subclass such as `bool` for `int`. But `float`
-accepts an `int`, which returns as an `int`. For an argument of a call, `LimitedForm` also checks
-limits such as `Field(ge=0)`, and sets, dicts and decimal numbers are checked against the budget
-(`budget.py`). The limits of a record are not checked.
+accepts an `int`, which returns as an `int`. `LimitedForm` also checks limits such as
+`Field(ge=0)`. In an argument of a call, sets, dicts and decimal numbers are checked against the
+budget (`budget.py`).
 
 A union must find its member from the plain data alone. It uses the *wire* of the data: its class,
 or the code of its extension. For example, `int | str` stores 5 and "a" as they are. In `Cat | Dog`,
@@ -80,6 +80,11 @@ _CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 #: validator that depends on the time or on the release could otherwise keep a stored job from
 #: running.
 IS_STORED: Final = ContextVar("raftify.is_stored", default=False)
+#: While `values/limits.py` examines a record, this gets each violation with its form and its plain
+#: data. If it returns True, `write` continues.
+TOLERATES: Final = ContextVar["Callable[[Form, Violation, Any], bool] | None"](
+    "raftify.tolerates", default=None
+)
 
 pack: Final = msgpack.Encoder().encode
 
@@ -104,7 +109,10 @@ class Mismatch(Exception):
 
 
 class Violation(Mismatch):
-    """An argument has the right type, but a limit or a validator refuses it."""
+    """A value has the right type, but a limit or a validator refuses it."""
+
+    #: The limit, such as "ge=0". It is "" for a validator.
+    limit = ""
 
 
 class TypeLayout(Struct, omit_defaults=True):
@@ -168,6 +176,9 @@ class Form:
     def unwrap(self) -> Form:
         """Return the form that determines the plain data, without `LimitedForm` and `LaterForm`."""
         return self
+
+    def allow_default(self, value: object) -> None:
+        """Let `value` pass the limits. pydantic also accepts a default that violates them."""
 
     def wrong(self, value: object) -> Mismatch:
         """Return the error for a value of another type."""
@@ -598,6 +609,10 @@ class UnionForm(Form):
                 )
         raise self.unreadable(plain)
 
+    def allow_default(self, value: object) -> None:
+        for form in self._members.values():
+            form.allow_default(value)
+
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         return TypeLayout(self.kind, {tag: position(form) for tag, form in self._members.items()})
 
@@ -657,24 +672,27 @@ def limits_in(notes: Iterable[Any]) -> Iterator[tuple[str, Any]]:
 
 
 class LimitedForm(Form):
-    """Checks the limits of an argument, such as `Field(ge=0)`.
-
-    The limits of a record are not checked. Otherwise a release with a tighter limit could neither
-    read nor update an old record.
-    """
+    """Checks limits such as `Field(ge=0)`: of an argument, or for `values/limits.py`."""
 
     def __init__(self, inner: Form, limits: list[tuple[str, Any]]) -> None:
         self._inner, self._limits = inner, limits
-        #: Values that pass without a check. pydantic also accepts a default that violates the
-        #: limits.
-        self.exempt: list[object] = []
+        #: Values that pass without a check.
+        self._defaults: list[object] = []
         self.kind, self.label, self.tag = inner.kind, inner.label, inner.tag
         self.types, self.wires, self.is_immutable = inner.types, inner.wires, inner.is_immutable
 
     def write(self, value: Any, depth: int) -> Any:
         plain = self._inner.write(value, depth)
-        self._check(value)
+        try:
+            self._check(value)
+        except Violation as violation:
+            tolerates = TOLERATES.get()
+            if tolerates is None or not tolerates(self, violation, plain):
+                raise
         return plain
+
+    def allow_default(self, value: object) -> None:
+        self._defaults.append(value)
 
     def read(self, plain: Any, depth: int) -> Any:
         value = self._inner.read(plain, depth)
@@ -691,8 +709,10 @@ class LimitedForm(Form):
                 continue
             except ArithmeticError:  # Decimal("NaN")
                 is_valid = False
-            if not is_valid and value not in self.exempt:
-                raise Violation(f"the value violates {name}={limit!r}")
+            if not is_valid and value not in self._defaults:
+                violation = Violation(f"the value violates {name}={limit!r}")
+                violation.limit = f"{name}={limit!r}"
+                raise violation
 
     def unwrap(self) -> Form:
         return self._inner.unwrap()
@@ -712,12 +732,16 @@ class MergedLimitsForm(LimitedForm):
         violations = []
         for member in self._members:
             try:
-                member.write(value, 0)
+                # `write` of a `LimitedForm` would report a violation of this member to `TOLERATES`,
+                # although another member can accept the value.
+                member.unwrap().write(value, 0)
+                if isinstance(member, LimitedForm):
+                    member._check(value)
             except Violation as violation:
                 violations.append(violation)
             except Mismatch:
                 continue  # the value belongs to another member
             else:
                 return
-        if violations and value not in self.exempt:
+        if violations and value not in self._defaults:
             raise violations[0]

@@ -513,7 +513,8 @@ def _check_class_attributes(bases: Sequence[type], field_names: Container[str]) 
 def check_constant(owner: type, name: str, value: Any) -> None:
     """Raise ConfigError for a mutable class attribute that is not a field.
 
-    A command could change such an attribute, but the change would not be replicated.
+    A command could change such an attribute, but the change would not be replicated. The test tools
+    fail a command that changes one that is marked as a constant (`state/checks.py`).
     """
     kind: Any = type(value)
     is_code = (

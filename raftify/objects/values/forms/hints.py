@@ -26,8 +26,9 @@ Invariants:
   can count as constant only if it is a value, or if the code of its factory shows that the result
   is always the same. For example, the factories `list` and `lambda: [1]` count, but `uuid4` does
   not.
-- Limits such as `Field(ge=0)` become a `LimitedForm` only for arguments. A check that only pydantic
-  can run, such as `pattern`, is an error on an argument outside of a pydantic class.
+- Limits such as `Field(ge=0)` become a `LimitedForm` for arguments, and in the second form of a
+  record that has limits (`values/limits.py`). A check that only pydantic can run, such as
+  `pattern`, is an error on an argument outside of a pydantic class.
 - pydantic is recognized by its attributes, and never imported, because it is optional.
 """
 
@@ -126,8 +127,11 @@ def hints_of(owner: Any, place: str) -> dict[str, Any]:
 class FormBuilder:
     """Builds forms for one purpose. Call `finish` before they are used."""
 
-    def __init__(self, purpose: Purpose) -> None:
+    def __init__(self, purpose: Purpose, *, checks_limits: bool = False) -> None:
         self.purpose = purpose
+        self._checks_limits = checks_limits or purpose is Purpose.ARGUMENT
+        #: True if a hint has a limit such as `Field(ge=0)`, even if the forms do not check it.
+        self.has_limits = False
         #: The forms of all classes in the hints.
         self.classes: list[FieldsForm] = []
         #: The same forms by their class and its type arguments, which need not be hashable.
@@ -172,7 +176,9 @@ class FormBuilder:
                     literals.setdefault(type(member.value), []).append(member.value)
             if self.purpose is Purpose.ARGUMENT:
                 self._check_constraints(notes, place)
-                form = LimitedForm(form, limits) if (limits := [*limits_in(notes)]) else form
+            if limits := [*limits_in(notes)]:
+                self.has_limits = True
+                form = LimitedForm(form, limits) if self._checks_limits else form
             aliases = [note.name for note in notes if isinstance(note, StoredAs)]
             members.append((aliases[0] if aliases else None, form))
         members += [(None, _literal(kind, values, place)) for kind, values in literals.items()]
@@ -284,12 +290,8 @@ class FormBuilder:
             attribute.factory = factory if default is MISSING else partial(_same, default)
             attribute.is_constant = default is not MISSING or _is_constant(factory)
             attribute.is_optional = is_optional
-            if (
-                isinstance(attribute.form, LimitedForm)
-                and attribute.is_constant
-                and attribute.factory
-            ):
-                attribute.form.exempt.append(attribute.factory())
+            if self._checks_limits and attribute.is_constant and attribute.factory:
+                attribute.form.allow_default(attribute.factory())
             attributes.append(attribute)
         check_unique([attribute.stored_name for attribute in attributes], place)
         form.define(attributes)
