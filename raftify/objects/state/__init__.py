@@ -5,6 +5,7 @@ memory.py       the records of an instance that a test creates
 transaction.py  runs a command or a read, and collects the changes
 checks.py       finds a read that changes the state, an object in two places, and similar faults
 definition.py   the fields and methods of a class
+environment.py  the decimal settings and context variables that the code of a class finds
 table.py        `Table`
 context.py      `context`, and the limits of a running command
 jobs/           `effect`, `Cron`, and the jobs that a command schedules or cancels

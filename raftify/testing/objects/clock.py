@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextvars
 import inspect
-from collections.abc import Awaitable, Iterator
-from contextvars import copy_context
+from collections.abc import Coroutine, Iterator
 from datetime import UTC, datetime, timedelta
 from random import Random
 from typing import Any, Final, NamedTuple
@@ -13,7 +14,7 @@ from raftify.errors import ConfigError
 from raftify.errors.arguments import MAX_SECONDS, signature_of
 from raftify.objects.jobs.effect_runs import call_function
 from raftify.objects.jobs.steps import BeginEffect, EndEffect
-from raftify.objects.state.context import EFFECT_CONTEXT, Context
+from raftify.objects.state.context import Context
 from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure
 from raftify.objects.state.jobs.scheduling import check_call_size
 from raftify.objects.state.memory import DirectAccess
@@ -234,8 +235,9 @@ class RecordedEffect:
         self.begin()
         context = Context(self._driver.revision(), *self._clock._read())
         context._key = self.key
-        result = copy_context().run(call_function, self.function, self._job, context)
-        return _await_in(context, result) if inspect.iscoroutine(result) else result
+        variables = self._driver.definition.environment.new_context()
+        result = variables.run(call_function, self.function, self._job, context)
+        return _await_in(variables, result) if inspect.iscoroutine(result) else result
 
     def _stored_effect(self) -> JobRecord | None:
         """Return the job while the effect waits or is a dead letter."""
@@ -259,9 +261,5 @@ class RecordedEffect:
         self._driver.submit(step)
 
 
-async def _await_in(context: Context, work: Awaitable[object]) -> object:
-    token = EFFECT_CONTEXT.set(context)
-    try:
-        return await work
-    finally:
-        EFFECT_CONTEXT.reset(token)
+async def _await_in(variables: contextvars.Context, work: Coroutine[Any, Any, object]) -> object:
+    return await asyncio.create_task(work, context=variables)

@@ -217,6 +217,9 @@ class SimulatedLoop(asyncio.BaseEventLoop):
             self._tasks_created += 1
             name = f"task-{self._tasks_created}"
         number = next(self._task_numbers)
+        if context is not None and CURRENT not in context:
+            # A task with a new context, such as an effect, still belongs to its creator's process.
+            context.run(CURRENT.set, CURRENT.get())
         task = SimulatedTask(coro, number, loop=self, name=str(name), context=context, **options)
         task.process = CURRENT.get() if context is None else context.get(CURRENT)
         task.is_external_call = IN_CALL.get()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
+import random
 import signal
 import sys
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from raftify import Config, Node, State, Table, command, context
 from raftify.raft.node.start import cluster_finder
 
 RELEASE = 1
+GENERATOR = random.Random(1)
 
 
 @dataclass
@@ -39,6 +41,10 @@ class Hazards(State):
     @command
     def process(self) -> tuple[int, int, int]:
         return os.getpid(), os.getppid(), RELEASE
+
+    @command
+    def draw(self) -> int:
+        return GENERATOR.getrandbits(63)
 
     @command
     def swap(self, key: str, note: bytes) -> bytes | None:

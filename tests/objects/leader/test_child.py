@@ -61,6 +61,15 @@ async def failure_between_two_commands(node: Node[Hazards], command: Any, *args:
     return str(error)
 
 
+async def test_a_new_child_does_not_repeat_random_values(node: Node[Hazards]) -> None:
+    values = set()
+    for _ in range(2):
+        with pytest.raises(CommandFailed):
+            await node.call(Hazards.end, "exit")
+        values.add(await node.call(Hazards.draw))
+    assert len(values) == 2
+
+
 async def test_a_command_that_holds_the_gil_fails_alone(
     node: Node[Hazards], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -1,0 +1,367 @@
+"""The globals of the user's modules in a child process: settings and random generators.
+
+The template imports the module of the class, and does not run the program's `main`. So a child has
+the globals as they are after the import. That causes two problems.
+
+First, `main` can assign a setting, such as `prices.TAX = load_tax()`. A query in the member would
+use the new value, and a command in the child the old one. So the member and the template each call
+`settings_of`, and the start fails if the results differ. That function reads the bytecode of the
+commands, and follows it into the program's own functions, classes and modules. It describes each
+global that this code reads, as far as the code names it: for `CONFIG.tax`, only that attribute.
+
+Ordinary modules also have globals that differ without harm, so these are not compared:
+
+- a global that the same code assigns or changes, such as a cache or a client that it creates late;
+- the inside of an object that is not plain data, such as a logger, a lock or a client. Only its
+  presence counts, so a client that replaces None is a difference;
+- the globals of libraries, and those that only queries and effects read, which run in the member.
+
+Second, each child would continue a random generator of the template at the same point. After the
+replacement of a child, ids would repeat. So each child calls the results of `find_reseeders`. This
+includes a generator with a fixed seed, because it would repeat ids as well.
+
+Invariants:
+
+- The comparison happens once, at the start of the node. It sees the names in the code, and so
+  neither `getattr` with a computed name nor an `import` in a function.
+- A global is never read through a property or `__getattr__`, which could load a lazy object.
+"""
+
+from __future__ import annotations
+
+import argparse
+import dis
+import gc
+import inspect
+import random
+import re
+import site
+import sys
+import sysconfig
+from collections import deque
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from datetime import date, time, timedelta, timezone
+from enum import Enum
+from functools import cached_property, partial
+from hashlib import sha256
+from numbers import Number
+from pathlib import PurePath
+from types import (
+    CodeType,
+    FunctionType,
+    MappingProxyType,
+    MemberDescriptorType,
+    MethodType,
+    ModuleType,
+    SimpleNamespace,
+)
+from typing import Any, Final
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.jobs.effects import EffectFunction
+
+#: The values of these classes are compared by their `repr`.
+_PLAIN: Final = (
+    type(None), str, bytes, Number, date, time, timedelta, timezone, ZoneInfo, PurePath, UUID, range
+)  # fmt: skip
+_COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
+#: The levels of nested data that are compared. The limit also ends a cycle.
+_MAX_DEPTH: Final = 8
+#: The methods that change a built-in collection.
+_CHANGING_METHODS: Final = frozenset({
+    "add", "append", "appendleft", "clear", "discard", "extend", "insert", "move_to_end", "pop",
+    "popitem", "popleft", "remove", "setdefault", "update",
+})  # fmt: skip
+_CHANGING_INSTRUCTIONS: Final = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_ATTR")
+_MISSING: Final = object()
+
+
+def find_reseeders() -> list[Callable[[], object]]:
+    """Return functions that give each random generator of this process a new seed.
+
+    Call it before `gc.freeze`, which hides objects from the search.
+    """
+    gc.unfreeze()  # the user's module can have called `gc.freeze`
+    numpy = sys.modules.get("numpy.random")
+    found: list[Callable[[], object]] = []
+    for each in gc.get_objects():
+        if _is_a(each, random.Random):
+            found.append(partial(each.seed, None))
+        elif numpy is not None and _is_a(each, numpy.BitGenerator):
+            found.append(partial(_reseed_numpy, each))
+    return found
+
+
+def _reseed_numpy(generator: Any) -> None:
+    generator.state = type(generator)().state
+
+
+def settings_of(definition: Definition) -> dict[str, bytes]:
+    """Return a hash for each global that the commands read, by a name such as "prices.TAX"."""
+    search = _Search(definition)
+    search.run()
+    settings = search.digests()
+    # The settings differ if `main` changes them, and then imports the class.
+    if definition.environment.uses_decimals(definition.hinted_types()):
+        settings["decimal.getcontext()"] = ", ".join(definition.environment.settings).encode()
+    return settings
+
+
+@dataclass(slots=True)
+class _Use:
+    """An expression such as `CONFIG.limits.daily` in the bytecode.
+
+    Attributes:
+        names: the variable, and then its attributes.
+        start: its line and column in the source.
+        is_changed: the code assigns this global, or changes the object.
+    """
+
+    names: list[str]
+    start: tuple[int | None, int | None]
+    is_global: bool
+    is_changed: bool = False
+
+
+def _uses_in(code: CodeType) -> Iterator[_Use]:
+    """Yield the uses of variables and attributes in `code` and in its inner functions."""
+    uses: list[_Use] = []
+    changed_starts = set()
+    is_in_use = False
+    for instruction in dis.get_instructions(code):
+        operation = instruction.opname
+        position = instruction.positions or dis.Positions()
+        start = position.lineno, position.col_offset
+        if operation in ("LOAD_GLOBAL", "STORE_GLOBAL"):
+            is_in_use = operation == "LOAD_GLOBAL"
+            uses.append(_Use([instruction.argval], start, is_global=True, is_changed=not is_in_use))
+        elif operation in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR"):
+            if not is_in_use:
+                uses.append(_Use(["?"], start, is_global=False))
+                is_in_use = True
+            if instruction.argval in _CHANGING_METHODS:
+                uses[-1].is_changed = True
+            uses[-1].names.append(instruction.argval)
+        elif operation != "EXTENDED_ARG":
+            is_in_use = False
+            if operation in _CHANGING_INSTRUCTIONS:
+                # `CACHE[key] = value` begins at the same place in the source as `CACHE`.
+                changed_starts.add(start)
+    for use in uses:
+        use.is_changed = use.is_changed or use.start in changed_starts
+        yield use
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _uses_in(constant)
+
+
+class _Search:
+    """Finds the program's code that the commands can reach, and the values that it reads."""
+
+    def __init__(self, definition: Definition) -> None:
+        self._definition = definition
+        #: The program itself can be installed among the libraries.
+        self._packages = {base.__module__.partition(".")[0] for base in definition.kind.__mro__}
+        self._packages -= {"raftify", *sys.stdlib_module_names}
+        paths = [sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")]
+        self._libraries = (*paths, *site.getsitepackages(), site.getusersitepackages())
+        #: The objects that `_visit` has seen, by id. The references keep the ids valid.
+        self._seen: dict[int, object] = {}
+        self._functions: list[FunctionType] = []
+        self._classes: list[type] = []
+        #: The names of all attributes that the code uses, and of those whose object it changes.
+        self._attributes: set[str] = set()
+        self._changed_attributes: set[str] = set()
+        #: The values that the code reads, and the names of those that it changes.
+        self._values: dict[str, object] = {}
+        self._changed: set[str] = set()
+        #: The results of `_digest`, by id and depth, each with its object.
+        self._digests: dict[tuple[int, int], tuple[object, bytes]] = {}
+
+    def run(self) -> None:
+        """Follow the commands until no further function is found."""
+        definition = self._definition
+        for kind in (definition.kind, *definition.hinted_types()):
+            self._visit(kind)
+        for method in definition.commands.values():
+            self._visit(method.function)
+        while self._functions:
+            while self._functions:
+                self._read_function(self._functions.pop())
+            for kind in self._classes:
+                self._read_class(kind)
+
+    def digests(self) -> dict[str, bytes]:
+        """Return the hashes of the values that the code reads and does not change."""
+        changed = tuple(f"{name}." for name in self._changed)
+        return {
+            name: self._digest(value, 0)
+            for name, value in self._values.items()
+            if not f"{name}.".startswith(changed)
+        }
+
+    def _is_own(self, module_name: object) -> bool:
+        """Return True for a module of the program, and False for one of a library."""
+        package = str(module_name).partition(".")[0]
+        if package in self._packages:
+            return True
+        file = inspect.getattr_static(sys.modules.get(str(module_name)), "__file__", None)
+        return package != "raftify" and bool(file) and not str(file).startswith(self._libraries)
+
+    def _visit(self, value: Any, depth: int = 0) -> None:
+        """Remember the program's functions and classes in `value`."""
+        if id(value) in self._seen or _is_a(value, (*_PLAIN, ModuleType, EffectFunction)):
+            return
+        self._seen[id(value)] = value
+        if _is_a(value, type):
+            if self._is_own(value.__module__):
+                self._classes.append(value)
+                for base in value.__bases__:
+                    self._visit(base)
+            return
+        if _is_a(value, FunctionType) and self._is_own(value.__globals__.get("__name__")):
+            self._functions.append(value)
+        self._visit(type(value))
+        if depth < _MAX_DEPTH:
+            for inner in (*_wrapped_by(value), *(self._parts_of(value) or ())):
+                self._visit(inner, depth + 1)
+
+    def _read_function(self, function: FunctionType) -> None:
+        scope = function.__globals__
+        for use in _uses_in(function.__code__):
+            first, *attributes = use.names
+            self._attributes.update(attributes)
+            changed = [name for name in use.names if name not in _CHANGING_METHODS]
+            if not use.is_global:
+                if use.is_changed:
+                    self._changed_attributes.update(changed)
+            elif first in scope and not first.startswith("__"):
+                module = scope["__name__"]
+                value = self._resolve(scope[first], attributes)
+                self._values[".".join([module, *use.names])] = value
+                self._visit(value)
+                # `config.update()` of a module is a function, and changes nothing here.
+                if use.is_changed and not _is_a(value, FunctionType):
+                    self._changed.add(".".join([module, *changed]))
+
+    def _resolve(self, value: object, attributes: list[str]) -> object:
+        """Return the attribute of an attribute of `value`, as far as it is plain to read."""
+        for name in attributes:
+            if _is_a(value, ModuleType):
+                can_enter = self._is_own(vars(value).get("__name__"))
+            elif _is_a(value, type):
+                can_enter = self._is_own(value.__module__)
+            else:
+                can_enter = _is_record(value) or self._is_own(type(value).__module__)
+            inner = _attribute(value, name) if can_enter else _MISSING
+            is_method = hasattr(type(inner), "__get__") and not _is_a(value, ModuleType)
+            if inner is _MISSING or is_method:
+                break
+            self._visit(value if _is_a(value, type) else type(value))
+            value = inner
+        return value
+
+    def _read_class(self, kind: type) -> None:
+        """Follow the members of a class whose names the code uses, or that run without a name."""
+        members = dict(vars(kind))
+        fields = members.get("__dataclass_fields__", ())
+        decorators = members.get("__pydantic_decorators__")
+        validators = {
+            *getattr(decorators, "field_validators", ()),
+            *getattr(decorators, "model_validators", ()),
+        }
+        for name, member in members.items():
+            if callable(member) or hasattr(type(member), "__get__"):
+                if name in self._attributes or name in validators or name.startswith("__"):
+                    self._visit(member)
+            elif name in self._attributes and name not in fields and not name.startswith("__"):
+                label = f"{kind.__module__}.{kind.__qualname__}.{name}"
+                self._values[label] = member
+                self._visit(member)
+                if name in self._changed_attributes:
+                    self._changed.add(label)
+
+    def _parts_of(self, value: Any) -> list[object] | None:
+        """Return the items of a collection or the fields of a record. None for other objects."""
+        if _is_a(value, (dict, MappingProxyType)):
+            return list(value.items())
+        if _is_a(value, _COLLECTIONS):
+            return list(value)
+        if not _is_record(value):
+            return None
+        names = getattr(type(value), "__dataclass_fields__", None) or vars(value)
+        return [
+            (name, _attribute(value, name))
+            for name in list(names)
+            if not name.startswith("_") and name not in self._changed_attributes
+        ]
+
+    def _digest(self, value: Any, depth: int) -> bytes:
+        """Return a hash that is equal in two processes if `value` is equal."""
+        key = id(value), depth
+        if key not in self._digests:
+            parts = self._parts_of(value) if depth < _MAX_DEPTH else None
+            if parts is None:
+                data = self._describe(value).encode(errors="backslashreplace")
+            else:
+                digests = [self._digest(part, depth + 1) for part in parts]
+                # A list or a dict that is built from a set has another order in each process. A
+                # pair keeps its order, because it can be a key with its value.
+                is_pair = type(value) is tuple and len(value) == 2
+                data = b"".join(digests if is_pair else sorted(digests))
+            self._digests[key] = value, sha256(data).digest()
+        return self._digests[key][1]
+
+    def _describe(self, value: Any) -> str:
+        """Return a text for a value without parts."""
+        if _is_a(value, Enum):
+            return str(value.name)
+        if _is_a(value, int):
+            return hex(value)  # `repr` refuses a number with more than 4,300 digits
+        if _is_a(value, _PLAIN):
+            # The time zone of a datetime can show its address.
+            return re.sub(r" at 0x[0-9a-f]+>", ">", repr(value))
+        if _is_a(value, re.Pattern):
+            return repr(sorted(value.pattern))  # its alternatives often come from a set
+        named = value if _is_a(value, (type, FunctionType)) else type(value)
+        return named.__qualname__ if self._is_own(named.__module__) else "an object"
+
+
+def _is_a(value: object, kinds: type | tuple[type, ...]) -> bool:
+    """Like `isinstance`, but without `value.__class__`, which makes a lazy proxy load itself."""
+    return issubclass(type(value), kinds)
+
+
+def _is_record(value: object) -> bool:
+    """Return True for an instance that only holds data, such as a dataclass."""
+    is_declared = any(
+        hasattr(type(value), name) for name in ("__dataclass_fields__", "__pydantic_validator__")
+    )
+    return is_declared or _is_a(value, (SimpleNamespace, argparse.Namespace))
+
+
+def _attribute(value: object, name: str) -> object:
+    """Return an attribute without running code of its class, or `_MISSING`."""
+    found = inspect.getattr_static(value, name, _MISSING)
+    if _is_a(found, MemberDescriptorType) and not _is_a(value, type):  # a slot
+        return getattr(value, name, _MISSING)
+    return found
+
+
+def _wrapped_by(value: Any) -> list[object]:
+    """Return the functions that a decorator, a method or a property calls."""
+    if _is_a(value, property):
+        return [value.fget, value.fset]
+    if _is_a(value, (MethodType, classmethod, staticmethod)):
+        return [value.__func__]
+    if _is_a(value, (partial, cached_property)):
+        return [value.func]
+    found = [_attribute(value, "__wrapped__")] if callable(value) else []
+    if _is_a(value, FunctionType):
+        # A decorator without `functools.wraps` has the function only in its closure.
+        cells = [gc.get_referents(cell) for cell in value.__closure__ or ()]
+        found += [each for cell in cells for each in cell if _is_a(each, FunctionType)]
+    return found

@@ -1,0 +1,165 @@
+"""The class for `test_parity.py`. A child process imports this module, so it has no tests."""
+
+from __future__ import annotations
+
+import contextvars
+import decimal
+import logging
+import sys
+from dataclasses import dataclass, field
+from datetime import timedelta
+from decimal import Decimal
+from typing import Any
+
+from raftify import State, Table, command, context, effect, query
+
+TENANT = contextvars.ContextVar("tenant", default="none")
+LOGGER = logging.getLogger(__name__)
+
+
+@dataclass
+class Account:
+    balance: int = 0
+    notes: list[str] = field(default_factory=list)
+
+
+class Overdrawn(ValueError):
+    def __init__(self, name: str, missing: int) -> None:
+        super().__init__(f"{name} lacks {missing}")
+        self.missing = missing
+
+
+class Refused(Exception):
+    pass
+
+
+def describe_environment() -> str:
+    return f"{Decimal('2.665').quantize(Decimal('0.01'))} {Decimal(1000) + 234} {TENANT.get()}"
+
+
+def spoil_environment() -> None:
+    decimal.getcontext().prec = 3
+    TENANT.set("spoiled")
+
+
+@effect
+def inspect_on_a_thread() -> str:
+    found = describe_environment()
+    spoil_environment()
+    return found
+
+
+@effect
+async def inspect_in_a_task() -> str:
+    found = describe_environment()
+    spoil_environment()
+    return found
+
+
+# A program would set the rounding for its whole thread. That would change the other tests.
+with decimal.localcontext(rounding=decimal.ROUND_HALF_UP):
+
+    class Office(State):
+        accounts: Table[str, Account]
+        count: int = 0
+        log: list[str] = []  # noqa: RUF012 - a field
+
+        @command
+        def reset(self) -> None:
+            self.accounts.clear()
+            self.count = 0
+            self.log = []
+
+        @query
+        def contents(self) -> tuple[dict[str, Account], int, list[str]]:
+            return dict(self.accounts), self.count, self.log
+
+        @command(raises=(ValueError,))
+        def add(self, name: str, amount: int = 1) -> int:
+            account = self.accounts.setdefault(name, Account())
+            account.balance += amount
+            self.count += 1
+            LOGGER.debug("added %d", amount)
+            if account.balance < 0:
+                raise Overdrawn(name, -account.balance)
+            return account.balance
+
+        @query(raises=(KeyError,))
+        def account(self, name: str) -> Account:
+            return self.accounts[name]
+
+        @command
+        def echo(self, value: Any) -> Any:
+            return value
+
+        @command
+        def note(self, text: str) -> None:
+            self.log.append(text)
+
+        @command(raises=(Refused,))
+        def do(self, action: str) -> Any:
+            """Run the method `action` as a command. So a new case needs only a plain method."""
+            return getattr(self, action)()
+
+        @query(raises=(Refused,))
+        def look(self, action: str) -> Any:
+            """Run the method `action` as a query."""
+            return getattr(self, action)()
+
+        # -- actions ----------------------------------------------------------------------------
+
+        def environment(self) -> str:
+            return describe_environment()
+
+        def spoil(self) -> None:
+            spoil_environment()
+
+        def schedule_effects(self) -> None:
+            for each in (inspect_on_a_thread, inspect_in_a_task) * 2:
+                context().schedule(None, each).then(Office.note)
+
+        def schedule_timer(self) -> None:
+            context().schedule(timedelta(), Office.note, "timer")
+
+        def cancel_timer(self) -> list[bool]:
+            context().schedule(timedelta(days=1), Office.note, "timer").named("later")
+            return [context().cancel("later"), context().cancel("later")]
+
+        def call_effect(self) -> None:
+            inspect_on_a_thread()
+
+        def divide_by_zero(self) -> float:
+            return self.count / 0
+
+        def exit(self) -> None:
+            sys.exit(3)
+
+        def stop_iteration(self) -> None:
+            next(iter(()))
+
+        def raise_an_object(self) -> None:
+            raise Refused(object)
+
+        def raise_much(self) -> None:
+            raise Refused(bytes(3 << 20))
+
+        def return_much(self) -> bytes:
+            return bytes(3 << 20)
+
+        def return_table(self) -> object:
+            return self.accounts
+
+        def return_object(self) -> object:
+            return LOGGER
+
+        def store_wrong_type(self) -> None:
+            self.accounts["ann"] = Account("much")  # type: ignore[arg-type]  # the case
+
+        def store_much(self) -> None:
+            self.log.append("x" * (3 << 20))
+
+        def misspell(self) -> None:
+            self.cuont = 1
+
+        def call_command(self) -> int:
+            return self.add("ann")
