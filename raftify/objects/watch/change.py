@@ -13,11 +13,15 @@ A program names a field with a function, such as `lambda bank: bank.accounts`, s
 checker knows the types of the keys and values. The function never gets a real state. It gets a
 `_Fields` object, whose attributes only identify the fields. A function that returns anything else
 raises ConfigError.
+
+`records` is the short way to read a change, but its result cannot show a deleted range, or the
+difference between a deleted key and the value None. A program that overlooks either would keep a
+wrong copy. So `records` raises in these cases, unless the program has asked for the missing part.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, ItemsView, Mapping
+from collections.abc import Callable, ItemsView, Mapping, MutableMapping
 from typing import Any, Final, Generic, TypeVar, cast
 
 from raftify.errors import ConfigError, MalformedMessage
@@ -37,11 +41,11 @@ _ALL_FIELDS: Final = after_prefix(FRAMEWORK), b"\xff"
 class Change(Generic[S]):
     """What one transaction has changed; see `Node.watch`.
 
-        for name, account in change.records(lambda bank: bank.accounts):
-            print(name, "was deleted" if account is None else account.balance)
+        async for change in await node.watch(after=revision):
+            change.apply_to(lambda bank: bank.accounts, accounts)  # a dict
 
-    The argument of each method is a function that returns one field of the state. It gives the
-    result its type. To keep a copy of a table, apply `deleted_ranges` first, and then `records`.
+    The first argument of each method is a function that returns one field of the state. It gives
+    the result its type.
 
     Attributes:
         revision: `context().revision` of the transaction. It is the same on all members.
@@ -52,11 +56,14 @@ class Change(Generic[S]):
         MalformedMessage: this program's class is too old to decode a record.
     """
 
-    __slots__ = ("_changes", "_definition", "command", "revision")
+    __slots__ = ("_changes", "_definition", "_read_keys", "_read_ranges", "command", "revision")
 
     def __init__(self, definition: Definition, transaction: LoggedTransaction, /) -> None:
         self._definition = definition
         self._changes = transaction.changes
+        #: The tables for which the program has called `deleted_keys`, and `deleted_ranges`.
+        self._read_keys: set[str] = set()
+        self._read_ranges: set[str] = set()
         self.revision: int = transaction.revision
         self.command: str = transaction.command
 
@@ -64,23 +71,64 @@ class Change(Generic[S]):
         names = [name for name, field in self._definition.fields.items() if self._has(field)]
         return f"<Change {self.revision} by {self.command!r} of {', '.join(names)}>"
 
+    def apply_to(self, table: Callable[[S], Table[K, V]], copy: MutableMapping[K, V], /) -> None:
+        """Make the same changes in `copy` as in the table, including `clear` and `delete_range`.
+
+        For a range, it examines each key of `copy`. A dict gets new keys at its end, so sort it if
+        you need the order of the table.
+        """
+        field, keys = _table_of(self._definition, table)
+        offset = len(field.prefix)
+        # Decode first, so that an error leaves the copy unchanged.
+        records = self._records_of(field)
+        stored = {
+            keys.unpack(key, offset): field.codec.decode(data)
+            for key, data in records
+            if data is not None
+        }
+        deleted = [keys.unpack(key, offset) for key, data in records if data is None]
+        if ranges := self._ranges_of(field):
+            # Compare the encoded keys, because Python cannot order all keys, such as enums.
+            for key in copy:
+                packed = field.prefix + keys.pack(key)
+                if any(low <= packed < high for low, high in ranges):
+                    deleted.append(key)
+        for key in deleted:
+            copy.pop(key, None)
+        copy.update(stored)
+
     # The hint has `Mapping` instead of `Table`. The values of a `Table` are invariant, so mypy
     # would reject `dict(change.records(...))`.
     def records(self, table: Callable[[S], Mapping[K, V]], /) -> ItemsView[K, V | None]:
         """Return the changed keys of a table with their new values, in key order.
 
-        The value of a deleted key is None. If the table can store None, use `deleted_keys`, too.
+        The value of a deleted key is None. These changes follow those of `deleted_ranges`.
+
+        Raises:
+            ConfigError: the transaction has deleted a range of this table, and `deleted_ranges` was
+                not called before; or it has stored the value None, and `deleted_keys` was not.
         """
         field, keys = _table_of(self._definition, table)
-        offset, decode = len(field.prefix), field.codec.decode
-        return {
-            keys.unpack(key, offset): None if data is None else decode(data)
-            for key, data in self._records_of(field)
-        }.items()
+        if field.name not in self._read_ranges and self._ranges_of(field):
+            raise ConfigError(
+                f"revision {self.revision} has cleared `{field.name}` or deleted a range of it, "
+                "which `records` cannot show: use `apply_to`, or call `deleted_ranges` first"
+            )
+        found: dict[K, V | None] = {}
+        for key, data in self._records_of(field):
+            value = None if data is None else field.codec.decode(data)
+            if value is None and data is not None and field.name not in self._read_keys:
+                raise ConfigError(
+                    f"revision {self.revision} has stored None in `{field.name}`, which `records` "
+                    "shows like a deletion: use `apply_to`, or call `deleted_keys` first"
+                )
+            found[keys.unpack(key, len(field.prefix))] = value
+        return found.items()
 
     def deleted_keys(self, table: Callable[[S], Table[K, V]], /) -> list[K]:
         """Return the keys that were deleted one by one, in their order."""
         field, keys = _table_of(self._definition, table)
+        self._read_keys.add(field.name)
         offset = len(field.prefix)
         return [keys.unpack(key, offset) for key, data in self._records_of(field) if data is None]
 
@@ -92,6 +140,7 @@ class Change(Generic[S]):
         A range can extend beyond the keys that the watch has selected.
         """
         field, keys = _table_of(self._definition, table)
+        self._read_ranges.add(field.name)
         prefix, end = field.prefix, after_prefix(field.prefix)
         return [
             (
