@@ -75,7 +75,7 @@ async def run_client(setup: Setup) -> None:
             return await run_round(lock_and_unlock, "lock", in_flight, seconds)
 
         async def write_watched(in_flight: int, seconds: float) -> Round:
-            events = watched.watch(after=await watched.set("key", PAYLOAD))
+            events = await watched.watch(after=await watched.set("key", PAYLOAD))
             async with asyncio.TaskGroup() as puts:
 
                 async def deliver(value: bytes) -> None:
@@ -92,11 +92,11 @@ async def run_client(setup: Setup) -> None:
                     raftify.connect(setup.addresses[setup.index])
                 )
                 for number in range(_WATCHES_PER_CLIENT):
-                    watch = other.map("values", bytes).watch(prefix=f"k{number:07}/", after=0)
+                    watch = await other.map("values", bytes).watch(prefix=f"k{number:07}/", after=0)
                     stack.callback(asyncio.ensure_future(anext(watch)).cancel)
                 # The member registers the watches of a stream in their order.
                 await other.map("watched", bytes).set("key", PAYLOAD)
-                await anext(other.map("watched", bytes).watch(after=0))
+                await anext(await other.map("watched", bytes).watch(after=0))
 
         await serve(lambda value: values.set(next(keys), value), lock, write_watched, add_watches)
 

@@ -79,7 +79,7 @@ def update(
     # waits for a short time, and returns False.
     replace = loop_thread.run(partial(self.__wrapped__._begin_update, key, wait))
     while True:
-        old = self.item(key)
+        old = loop_thread.run(partial(self.__wrapped__._item_to_update, key))
         value = change(old.value if old else None)
         if loop_thread.run(partial(replace, old, value)):
             return value

@@ -50,6 +50,10 @@ class FaultRun:
         #: The highest revision of the cluster before the recovery.
         self.lost_revision = 0
         self.added, self.processed = set[int](), set[int]()
+        #: The items whose value a later `put` with the same key can have replaced.
+        self.replaced = set[int]()
+        #: For each node, the key and the item of its last `put` with a key.
+        self.last_keyed: dict[str, tuple[str, int]] = {}
         #: Items with their tokens.
         self.deliveries: list[tuple[int, int]] = []
         self.acknowledged: list[tuple[int, int]] = []
@@ -113,17 +117,28 @@ class FaultRun:
         work = partial(self.hold, "election", 1, node)
         await cluster.election("election", ttl=TTL).run(work, name=node.name)
 
-    async def produce(self, cluster: Cluster, _: object) -> None:
+    async def produce(self, cluster: Cluster, node: SimulatedNode[Any]) -> None:
         if self.is_producing:
             number = next(self.numbers)
             self.sent_at[str(number)] = self.world.now
             await cluster.map("m", int).set(str(number), number, ttl=TTL)
-            await cluster.queue("q", int).put(number, delay=self.random.choice([0, 1]))
+            if number % 3:
+                await self.put_with_key(cluster, node, number)
+            else:
+                await cluster.queue("q", int).put(number, delay=self.random.choice([0, 1]))
             self.added.add(number)
+
+    async def put_with_key(self, cluster: Cluster, node: SimulatedNode[Any], number: int) -> None:
+        """Use one key until a call fails, because that call can still replace a later value."""
+        key, previous = self.last_keyed.pop(node.name, (str(number), -1))
+        self.replaced.add(previous)
+        if await cluster.queue("q", int).put(number, key=key, delay=self.random.choice([0, 1])):
+            self.replaced.discard(previous)
+        self.last_keyed[node.name] = key, number
 
     async def consume(self, cluster: Cluster, _: object) -> None:
         while True:
-            async with cluster.queue("q", int, max_attempts=2).take(ttl=1, time_limit=0.5) as job:
+            async with cluster.queue("q", int).take(ttl=1, time_limit=0.5, max_attempts=2) as job:
                 self.deliveries.append((job.item, job.token))
                 await asyncio.sleep(self.random.choice([0, 0, 0, 0, 0.1, 1.5]))
                 if self.random.random() < 0.2:
@@ -135,7 +150,7 @@ class FaultRun:
         seen = self.seen[node.name]
         after = seen[-1] if seen else node.machine.state.history_start
         try:
-            async for event in cluster.map("m", int).watch(after=after):
+            async for event in await cluster.map("m", int).watch(after=after):
                 seen.append(event.version)
                 if event.is_deleted and (sent := self.sent_at[event.key]) > self.wild_until:
                     self.check("no lease ends early", self.world.now - sent >= TTL / 1.004)
@@ -181,6 +196,7 @@ class FaultRun:
         for node in nodes:
             node.crash()
         self.added, self.acknowledged = kept
+        self.last_keyed.clear()  # the survivor can have older items with these keys
         self.lost_revision = lost[0].machine.state.revision
         assert survivor.machine.state.revision < self.lost_revision
         self.world.heal()
@@ -266,7 +282,7 @@ class FaultRun:
                 self.check("one holder", a <= b)
         kept = (b"queues/q/dead/", b"queues/q/items/")
         remaining = {int(kv.value) for kv in state.values.values() if kv.key.startswith(kept)}
-        self.check("no item is lost", self.added <= self.processed | remaining)
+        self.check("no item is lost", self.added - self.replaced <= self.processed | remaining)
         for item, token in self.acknowledged:
             last = max(t for i, t in self.deliveries if i == item)
             self.check("no delivery after an ack", last == token and item not in remaining)

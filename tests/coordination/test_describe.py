@@ -62,12 +62,12 @@ async def test_keys_locks_and_queues(
         found = [(o["lock"], o["position"], o.get("owner")) for o in await objects("locks")]
         assert found == [("a/x", 1, "ann"), ("b", 1, "bob"), ("b", 2, None), ("b", 3, "eve")]
 
-        queue = c.queue("a/b", int, max_attempts=1)
+        queue = c.queue("a/b", int)
         await asyncio.gather(*(queue.put(n, delay=600 * (n < 3)) for n in range(9)))
         for name in "xyz":
             await c.queue(name, int).put(1)
         with pytest.raises(KeyError):
-            async with queue.take():
+            async with queue.take(max_attempts=1):
                 raise KeyError
         async with queue.take():
             first, *others = await objects("queues")

@@ -52,8 +52,16 @@ BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
     "one holder": (Coordination, "_position_of", lambda f: lambda *a: f(*a[:-1], 2)),
     "lost before the next holder": (leases.Lease, "_expire", lambda _: lambda *_: None),
     "the holder's time ends first": (leases, "_DRIFT_FACTOR", lambda _: 1.05),
-    "no lease ends early": (store, "StoredLease", lambda f: lambda *a: f(*a[:2], a[2] - 0.1, a[3])),
-    "no lease ends late": (store, "StoredLease", lambda f: lambda *a: f(*a[:2], a[2] + 1.1, a[3])),
+    "no lease ends early": (
+        store,
+        "StoredLease",
+        lambda f: lambda *a: f(*a[:2], a[2] - 0.1, *a[3:]),
+    ),
+    "no lease ends late": (
+        store,
+        "StoredLease",
+        lambda f: lambda *a: f(*a[:2], a[2] + 1.1, *a[3:]),
+    ),
     RECOVERY_RULE: (store, "_revision_after_recovery", lambda _: lambda revision, _: revision),
     "no item is lost": (Coordination, "_end_job", ending({"failed": "done"})),
     "no delivery after an ack": (Coordination, "_end_job", ending({"done": "failed"})),

@@ -104,8 +104,8 @@ class Cluster:
             name: its part before the first "/" must not be `maps`, `queues` or `queue-timers`,
                 because maps and queues keep their keys there.
             ttl: seconds for which a holder keeps the lock after its last renewal.
-            count: the number of holders at a time. All clients must use the same number, because
-                the cluster does not store it: each client compares its position with its `count`.
+            count: the number of holders at a time. While a holder or a waiter has another number,
+                the `with` statement raises ConfigError.
             wait: maximum seconds to wait for other holders; 0 for one try, None for no limit.
         """
         return Lock(self._connection, _check_name(name), ttl, count, wait)
@@ -118,18 +118,9 @@ class Cluster:
         """Return a map whose values have the type `value`, and are stored as JSON."""
         return Map(self._connection, prefix_of("maps", _check_name(name)), JsonCodec(value))
 
-    def queue(
-        self, name: str, item: type[V], /, *, max_attempts: int = 5, retry_delay: float = 0.0
-    ) -> Queue[V]:
-        """Return a queue whose items have the type `item`, and are stored as JSON.
-
-        Args:
-            max_attempts: the number of failed attempts after which an item becomes a dead letter.
-                The value of the worker that takes the item applies.
-            retry_delay: seconds until an item returns after an exception in its block.
-        """
-        codec = JsonCodec(item)
-        return Queue(self._connection, _check_name(name), codec, max_attempts, retry_delay)
+    def queue(self, name: str, item: type[V], /) -> Queue[V]:
+        """Return a queue whose items have the type `item`, and are stored as JSON."""
+        return Queue(self._connection, _check_name(name), JsonCodec(item))
 
 
 def _check_name(name: str) -> str:

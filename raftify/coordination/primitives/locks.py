@@ -65,8 +65,9 @@ class Lock(LeaseManager[Lease]):
     Raises:
         WaitTimeout: the lock was not free within `wait`.
         LeaseLost: at the end of a block without another exception, if the lease was lost in it.
-        ConfigError: the task or thread is already in a block of this object; or two blocks use it
-            at a time, and one of them was not begun by `with` or by an exit stack.
+        ConfigError: a holder or a waiter has another `count`; the task or thread is already in a
+            block of this object; or two blocks use it at a time, and one of them was not begun by
+            `with` or by an exit stack.
         RaftifyError: see `Cluster`. The block did not run.
     """
 

@@ -11,17 +11,20 @@ still 7. Otherwise it sleeps and tries again, until `wait` has passed.
 
 `snapshot` reads a large map in pages, all at the revision of the first page. It also returns this
 revision. With it as `after`, `watch` yields all later changes, or raises ChangesLost if the store
-no longer has them. Without `after`, a watch begins with the iteration.
+no longer has them. Without `after`, a watch begins at the revision that its call has read.
 
 A bad value would make each reader fail. So `JsonCodec` checks before a write that the value has the
 declared type, that a reader gets the same data back, and that its JSON has at most 1.5 MB. Queues
-use the same class. A stored value of another type raises ConfigError in the reader.
+use the same class. A stored value of another type raises ConfigError in the reader. A reader can
+have a type with fewer fields, for example during a release. But `update` raises ConfigError then,
+because it would write the value back without the other fields.
 """
 
 from __future__ import annotations
 
 import asyncio
 import json
+from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -112,6 +115,23 @@ def _check_unchanged(data: bytes, decoded: object) -> None:
             raise ValueError("a reader would get other fields or values")
 
 
+def _count_paths(data: bytes) -> Counter[str]:
+    """Count the fields and list items in JSON by their paths, such as `lines[].price`.
+
+    A path has no positions, because a set is written as a list in any order.
+    """
+    counts = Counter[str]()
+    pending = [("", json.loads(data, parse_int=float))]
+    while pending:
+        path, value = pending.pop()
+        counts[path] += 1
+        if isinstance(value, dict):
+            pending += [(f"{path}.{name}", each) for name, each in value.items()]
+        elif isinstance(value, list):
+            pending += [(f"{path}[]", each) for each in value]
+    return counts
+
+
 class JsonCodec(Generic[V]):
     """Converts between JSON and values of the type `kind`."""
 
@@ -156,6 +176,16 @@ class JsonCodec(Generic[V]):
             )
         return data
 
+    def check_complete(self, value: V, data: bytes, key: bytes) -> None:
+        """Raise ConfigError if `value`, which was decoded from `data`, lacks a field of it."""
+        again = msgspec.json.encode(value, enc_hook=_encode_date)
+        if again != data and (unknown := _count_paths(data) - _count_paths(again)):
+            raise ConfigError(
+                f"the value in {key.decode(errors='replace')!r} has `{min(unknown).lstrip('.')}`, "
+                "which the declared type lacks, so `update` would delete it: add the field to the "
+                "type, or remove it from the value with `set`"
+            )
+
     def decode(self, data: bytes, key: bytes) -> V:
         """Return the value in `data`, or raise ConfigError. `key` is for the error message."""
         try:
@@ -187,11 +217,23 @@ class Map(Generic[V]):
     async def _write(
         self, key: str, data: bytes | None, ttl: float | Literal["keep"], if_version: int | None
     ) -> int:
-        """Run `Coordination.write_item`. Return the new version, or 0 if nothing was changed."""
+        """Run `Coordination.write_item`. Return the new version, or 0 if no key was deleted.
+
+        Raises:
+            VersionConflict: the key does not have `if_version`.
+        """
         if if_version is not None:
             check_int("if_version", if_version)
         caller = self._connection.caller
-        return await call(caller, Coordination.write_item, self._key(key), data, ttl, if_version)
+        version = await call(caller, Coordination.write_item, self._key(key), data, ttl, if_version)
+        if version is None:
+            problem = f"does not have version {if_version}" if if_version else "already exists"
+            raise VersionConflict(f"the key {key!r} {problem}: read it again, or use `update`")
+        return version
+
+    async def _read(self, key: str) -> StoredKey | None:
+        found = await self._connection.caller.read(Coordination.range, Range(self._key(key)))
+        return found.kvs[0] if found.kvs else None
 
     @overload
     async def get(self, key: str, /) -> V | None: ...
@@ -212,8 +254,8 @@ class Map(Generic[V]):
         Raises:
             RaftifyError: see `Cluster`.
         """
-        found = await self._connection.caller.read(Coordination.range, Range(self._key(key)))
-        return self._item(found.kvs[0]) if found.kvs else None
+        kv = await self._read(key)
+        return self._item(kv) if kv else None
 
     async def set(
         self, key: str, value: V, /, *, ttl: float | None = None, if_version: int | None = None
@@ -231,10 +273,7 @@ class Map(Generic[V]):
             RaftifyError: see `Cluster`.
         """
         seconds = 0 if ttl is None else check_seconds("ttl", ttl, MIN_TTL)
-        if version := await self._write(key, self._codec.encode(value), seconds, if_version):
-            return version
-        problem = f"does not have version {if_version}" if if_version else "already exists"
-        raise VersionConflict(f"the key {key!r} {problem}: read it again, or use `update`")
+        return await self._write(key, self._codec.encode(value), seconds, if_version)
 
     async def update(
         self, key: str, change: Callable[[V | None], V], /, *, wait: float | None = 60.0
@@ -249,15 +288,24 @@ class Map(Generic[V]):
 
         Raises:
             WaitTimeout: each attempt within `wait` had a conflict. Nothing was written.
+            ConfigError: the stored value has a field that the type of this map lacks.
             Exception: the exception that `change` has raised. Nothing was written.
             RaftifyError: see `Cluster`.
         """
         check_plain_function(change)
         replace = await self._begin_update(key, wait)
         while True:
-            old = await self.item(key)
+            old = await self._item_to_update(key)
             if await replace(old, value := change(old.value if old else None)):
                 return value
+
+    async def _item_to_update(self, key: str) -> Item[V] | None:
+        """Like `item`, but raise ConfigError unless the value can be written back completely."""
+        if (kv := await self._read(key)) is None:
+            return None
+        item = self._item(kv)
+        self._codec.check_complete(item.value, kv.value, kv.key)
+        return item
 
     async def _begin_update(
         self, key: str, wait: float | None
@@ -272,7 +320,8 @@ class Map(Generic[V]):
         backoff = Backoff(self._connection.random)
 
         async def replace(old: Item[V] | None, value: V) -> bool:
-            if await self._write(key, self._codec.encode(value), "keep", old.version if old else 0):
+            with suppress(VersionConflict):
+                await self._write(key, self._codec.encode(value), "keep", old.version if old else 0)
                 return True
             async with limit.applied():
                 await asyncio.sleep(backoff.next_delay(_MAX_UPDATE_DELAY))
@@ -281,9 +330,13 @@ class Map(Generic[V]):
         return replace
 
     async def delete(self, key: str, /, *, if_version: int | None = None) -> bool:
-        """Delete a key. Return False if it does not exist, or does not have `if_version`.
+        """Delete a key. Return False if it does not exist.
+
+        Args:
+            if_version: the version that the key must have, as in `set`.
 
         Raises:
+            VersionConflict: the key has another version, or was deleted since `if_version`.
             RaftifyError: see `Cluster`.
         """
         return bool(await self._write(key, None, 0, if_version))
@@ -318,51 +371,55 @@ class Map(Generic[V]):
                     items += map(self._item, kvs)
                 return items, revision
 
-    def watch(
+    async def watch(
         self, *, prefix: str = "", after: Event[V] | int | None = None, timeout: float | None = 60.0
     ) -> ClusterWatch[Event[V]]:
-        """Iterate over the changes of keys with `prefix`, in their order and without gaps.
+        """Return an iterator over the changes of keys with `prefix`, in order and without gaps.
 
-        `is_connected` of the result shows whether the watch is up to date.
+            async for event in await limits.watch(prefix="eu/"):
+                print(event.key, "was deleted" if event.is_deleted else event.value)
+
+        The iterator has each write that begins after this call has returned. Its `is_connected`
+        shows whether the watch is up to date.
 
         Args:
             after: the last `Event` of an earlier watch, or a version from `snapshot` or `set`.
                 Do not pass `event.version`: the next events can have the same version.
-                By default, the watch begins with the iteration, not with this call.
             timeout: seconds for which the watch waits without a cluster; None for no limit.
 
         Raises:
             NoLeader: during the iteration, after `timeout`. Resume after the last event.
-            ChangesLost: the store no longer has the next change, or has not reached `after`.
-                Continue with `snapshot`.
-            Overloaded: the member has too many watches. Resume later.
-            RaftifyError: see `Cluster`.
+            ChangesLost: during the iteration. The store no longer has the next change, or has not
+                reached `after`. Continue with `snapshot`.
+            Overloaded: during the iteration. The member has too many watches. Resume later.
+            RaftifyError: see `Cluster`. Without `after`, the call needs a leader, like `get`.
         """
-        return self._connection.watch(self._events(self._key(prefix, "prefix"), after), timeout)
+        key = self._key(prefix, "prefix")
+        last_key = None
+        if after is None:
+            version = await self._connection.caller.read(Coordination.current_revision)
+        elif isinstance(after, Event):
+            version = check_int("after.version", after.version, 1)
+            last_key = after.key
+        else:
+            version = check_int("after", after)
+        return self._connection.watch(self._events(key, version, last_key), timeout)
 
     async def _events(
-        self, key: bytes, after: Event[V] | int | None
+        self, key: bytes, version: int, last_key: str | None
     ) -> AsyncGenerator[Event[V], None]:
-        """Yield the events of `watch` for the store's keys that begin with `key`."""
+        """Yield the events after `version` for the store's keys that begin with `key`.
+
+        One revision can change several keys, and the reader may have seen only some. So with
+        `last_key`, the revision `version` is read again, and its events up to that key are skipped.
+        """
         connection = self._connection
-        if after is None:
-            start = await connection.read_with_retries(Coordination.current_revision) + 1
-            last_key = None
-        else:
-            if isinstance(after, Event):
-                # One revision can change several keys, and the reader may have seen only some. So
-                # read this revision again, and skip its events up to `last_key`.
-                start = version = check_int("after.version", after.version, 1)
-                last_key = after.key
-            else:
-                version = check_int("after", after)
-                start = version + 1
-                last_key = None
-            if version > await connection.read_with_retries(Coordination.current_revision):
-                raise ChangesLost(
-                    f"the cluster has not reached version {version}, which may be from an earlier "
-                    "cluster: call `snapshot`, and watch after its version"
-                )
+        start = version + 1 if last_key is None else version
+        if version > await connection.read_with_retries(Coordination.current_revision):
+            raise ChangesLost(
+                f"the cluster has not reached version {version}, which may be from an earlier "
+                "cluster: call `snapshot`, and watch after its version"
+            )
         try:
             with connection.events.watch(key, prefix_end(key), start) as stream:
                 while True:

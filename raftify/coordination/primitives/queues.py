@@ -107,21 +107,12 @@ class _Taking(LeaseManager[Job[V]]):
 class Queue(Generic[V]):
     """A queue that delivers each item at least once, the oldest first; see `Cluster.queue`."""
 
-    def __init__(
-        self,
-        connection: Connection,
-        name: str,
-        codec: JsonCodec[V],
-        max_attempts: int,
-        retry_delay: float,
-    ) -> None:
+    def __init__(self, connection: Connection, name: str, codec: JsonCodec[V]) -> None:
         self._connection = connection
         self._name = name
         self._codec = codec
         self._prefix = prefix_of("queues", name)
         self._what = f"a job of the queue {name!r}"
-        self._max_attempts = check_int("max_attempts", max_attempts, 1)
-        self._retry_delay = check_seconds("retry_delay", retry_delay)
         #: The request that counts the ready items.
         self._ready = self._range_of(b"ready/")
         #: The backoff and the longest random delay in seconds, if the last `take` command found no
@@ -139,12 +130,14 @@ class Queue(Generic[V]):
         return Map(self._connection, self._prefix + b"dead/", self._codec)
 
     async def put(self, item: V, /, *, key: str | None = None, delay: float = 0.0) -> bool:
-        """Add an item of at most 1.5 MB. Return False if the call had no effect because of `key`.
+        """Add an item of at most 1.5 MB. Return False if it has replaced the value of another one.
 
         Each member keeps all items in memory, so store large data elsewhere and pass its id.
 
         Args:
-            key: the call has no effect while an item with this key is waiting or taken.
+            key: merges items. If an item with this key waits for its first delivery, it gets the
+                new value, and keeps its place and its delay. If it was taken, the new item follows
+                when that one is acknowledged or is a dead letter. So the last value is delivered.
             delay: seconds until the item can be taken.
 
         Raises:
@@ -165,7 +158,13 @@ class Queue(Generic[V]):
         return (await self._connection.caller.read(Coordination.range, items)).total
 
     def take(
-        self, *, ttl: float = 30.0, wait: float | None = None, time_limit: float | None = None
+        self,
+        *,
+        ttl: float = 30.0,
+        wait: float | None = None,
+        time_limit: float | None = None,
+        max_attempts: int = 5,
+        retry_delay: float = 0.0,
     ) -> AbstractAsyncContextManager[Job[V]]:
         """Wait for an item, and provide it to a `with` block, whose end acknowledges it.
 
@@ -178,6 +177,8 @@ class Queue(Generic[V]):
             wait: maximum seconds to wait for an item; 0 for one try, None for no limit.
             time_limit: seconds after which the renewals end and `job.lost` is set, so that a
                 hanging worker loses its item at most `ttl` later. The block is not interrupted.
+            max_attempts: the number of failed attempts after which the item is a dead letter.
+            retry_delay: seconds until the item returns after an exception in the block.
 
         Raises:
             WaitTimeout: there was no item within `wait`.
@@ -190,12 +191,22 @@ class Queue(Generic[V]):
         wait = None if wait is None else check_seconds("wait", wait)
         if time_limit is not None:
             check_seconds("time_limit", time_limit, MIN_TTL)
-        return _Taking(self._what, partial(self._take, ttl, wait, time_limit))
+        check_int("max_attempts", max_attempts, 1)
+        check_seconds("retry_delay", retry_delay)
+        take = partial(self._take, ttl, wait, time_limit, max_attempts, retry_delay)
+        return _Taking(self._what, take)
 
-    async def _take(self, ttl: float, wait: float | None, time_limit: float | None) -> Job[V]:
+    async def _take(
+        self,
+        ttl: float,
+        wait: float | None,
+        time_limit: float | None,
+        max_attempts: int,
+        retry_delay: float,
+    ) -> Job[V]:
         """Wait for an item, and return its job with a valid lease."""
         connection = self._connection
-        arguments = (self._name, ttl, self._max_attempts)
+        arguments = (self._name, ttl, max_attempts)
         limit = WaitLimit(wait, f"the queue {self._name!r} had no item")
         backoff, max_delay = self._idle or (Backoff(connection.random), 0.0)
         # The queue was empty, so read before writing. With `wait=0`, always send the command: it
@@ -217,7 +228,7 @@ class Queue(Generic[V]):
             await self._wait_for_item(taken.revision, limit, max_delay)
             max_delay = backoff.next_delay()
         job._attempt = taken.attempt
-        job._retry_delay = self._retry_delay
+        job._retry_delay = retry_delay
         try:
             job._item = self._codec.decode(taken.value, taken.own.key)
         except Exception:

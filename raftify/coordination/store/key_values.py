@@ -627,10 +627,10 @@ class KeyValueStore:
         self._check_space(LEASE_BYTES)
         return self._grant(ttl, lease_id)
 
-    def _grant(self, ttl: float, lease_id: int, request: bytes = b"") -> LeaseInfo:
-        """Create a lease without any check. `request` is explained at `StoredLease`."""
+    def _grant(self, ttl: float, lease_id: int, request: bytes = b"", count: int = 1) -> LeaseInfo:
+        """Create a lease without any check. `StoredLease` explains `request` and `count`."""
         lease_id = lease_id or self._unused_lease_id()
-        lease = self.add_lease(lease_id, ttl, self.clock.elapsed + ttl, request)
+        lease = self.add_lease(lease_id, ttl, self.clock.elapsed + ttl, request, count)
         heapq.heappush(self.deadlines, (lease.deadline, lease_id))
         return LeaseInfo(self.revision, lease_id, ttl, ttl)
 
@@ -645,9 +645,11 @@ class KeyValueStore:
         ids = (int.from_bytes(blake2b(seed, digest_size=8).digest()) >> 2 for seed in seeds)
         return next(lease_id for lease_id in ids if lease_id and lease_id not in self.leases)
 
-    def add_lease(self, lease_id: int, ttl: float, deadline: float, request: bytes) -> StoredLease:
+    def add_lease(
+        self, lease_id: int, ttl: float, deadline: float, request: bytes, count: int
+    ) -> StoredLease:
         """Add a new lease, or one from a snapshot. The caller updates `deadlines`."""
-        self.leases.add(lease := StoredLease(lease_id, ttl, deadline, request))
+        self.leases.add(lease := StoredLease(lease_id, ttl, deadline, request, count))
         self.data_bytes += LEASE_BYTES
         self.checksum += _lease_checksum(lease)
         return lease
@@ -761,7 +763,7 @@ def _checksum(record: tuple[object, ...]) -> int:
 
 
 def _lease_checksum(lease: StoredLease) -> int:
-    return _checksum((lease.id, lease.ttl, lease.deadline, lease.request))
+    return _checksum((lease.id, lease.ttl, lease.deadline, lease.request, lease.count))
 
 
 def _validate_read(request: Txn) -> None:

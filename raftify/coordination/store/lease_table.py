@@ -26,6 +26,8 @@ class StoredLease:
         request: the random name that the client gave to its `request_lock` or `take`, or b"". If
             the response is lost, the client does not know `id`, and withdraws the request by this
             name.
+        count: the number of holders that the lock of this lease allows. A lease that
+            `request_lock` has not created has 1, because a lock of etcd has one holder.
         keys: the names of the keys that end with the lease, as an ordered set.
     """
 
@@ -33,6 +35,7 @@ class StoredLease:
     ttl: float
     deadline: float
     request: bytes = b""
+    count: int = 1
     keys: dict[bytes, None] = field(default_factory=dict)
 
     def detach(self, key: bytes) -> None:

@@ -67,6 +67,7 @@ class _Lease(_Record):
     ttl: float
     deadline: float
     request: bytes
+    count: int
 
 
 class _Undo(_Record):
@@ -87,7 +88,10 @@ def write_snapshot(state: Coordination, file: BinaryWriter) -> Callable[[], None
         state.limits,
         state.digest(),
     )
-    leases = [(each.id, each.ttl, each.deadline, each.request) for each in state.leases.values()]
+    leases = [
+        (each.id, each.ttl, each.deadline, each.request, each.count)
+        for each in state.leases.values()
+    ]
     gateways = [*state.gateways.items()]
     deadlines = state.deadlines.copy()
     keys = state.sorted_keys.copy()
@@ -190,7 +194,7 @@ def _read_state(file: BinaryIO) -> Coordination:
     state.limits = header.limits
     state.gateways = dict(read(tuple[int, str]))
     for lease in read(_Lease):
-        state.add_lease(lease.id, lease.ttl, lease.deadline, lease.request)
+        state.add_lease(lease.id, lease.ttl, lease.deadline, lease.request, lease.count)
     state.deadlines = [*read(tuple[float, int])]
     for kv in read(StoredKey):
         is_sorted = not state.sorted_keys or state.sorted_keys[-1] < kv.key

@@ -8,7 +8,7 @@ the quota work for all primitives::
     NAME/LEASE                          a holder or a waiter of a lock or an election, as in etcd
     maps/NAME/KEY                       a value of a map; with a TTL, it has a lease
     queues/NAME/items/ID                an item; ID is its revision, "/", and its key if it has one
-    queues/NAME/keys/KEY                exists while an item has this key
+    queues/NAME/keys/KEY                exists while an item has this key; see `_Marker`
     queues/NAME/ready/ID                the item can be taken; the value has its `_Attempts`
     queues/NAME/taken/ID                replaces ready/ID while a worker has it; it has a lease
     queues/NAME/dead/ID                 the item after its last attempt; it replaces items/ID
@@ -18,7 +18,7 @@ The holders and waiters of a lock are its *contenders*. Their order is that of t
 revisions at which their keys were created. Example: three clients request a lock at the revisions
 7, 8 and 9. Token 7 holds it. (With a `count` above 1, the first `count` tokens do.) Token 9 waits
 for a change of the key of token 8, and then reads its position again. So a release wakes one
-waiter, not all.
+waiter, not all. The lease of a contender stores its `count`, and a request with another is refused.
 
 Example for a queue: `enqueue` writes items/ID and ready/ID. `take` replaces ready/ID by taken/ID
 with a new lease. This delivery is a *job*. `release` with the outcome "done" deletes the item. If
@@ -27,6 +27,11 @@ attempt. A job that was cancelled also returns the item, and the first ten cance
 attempt. If `enqueue` or the release of a failed job has a delay, the item first waits in
 queue-timers/, until `expire` moves it to ready/.
 
+Items with the same key never run at the same time, and the last value always runs. Until an item is
+taken, `enqueue` with its key replaces its value. After that, the worker may have read older data,
+so `enqueue` adds a *successor*. It has only its key in items/, until the first item is done or
+dead. For example, "v1" is taken, and "v2" and "v3" arrive. The next job with this key has "v3".
+
 `release` also frees a lock, and `withdraw` undoes a request whose response was lost. The queries
 `page`, `lock_page` and `queue_page` list keys, locks and queues in parts.
 
@@ -34,7 +39,8 @@ Invariants:
 
 - Clients of etcd can write all these keys. So no command may fail because of their content.
 - Unless such a client interferes, each key in items/ has exactly one key in ready/, taken/ or
-  queue-timers/.
+  queue-timers/. Only a successor has none.
+- A key of a queue has at most two items, and at most one of them was never taken.
 - The attributes that this class adds to `KeyValueStore` are indexes. `_index` computes them from
   the keys, so a snapshot does not contain them.
 """
@@ -63,6 +69,7 @@ from raftify.coordination.store.operations import (
     validate_put,
 )
 from raftify.coordination.store.quota import LEASE_BYTES, RESULT_BYTES, ResultSize, stored_size
+from raftify.errors import ConfigError
 
 #: The first parts of the keys of maps and queues. The name of a lock must not begin with such a
 #: part.
@@ -76,6 +83,7 @@ _TIMERS: Final = b"queue-timers/0"
 _TIMER: Final = re.compile(_TIMERS + rb"(\d{19})/(queues/[^/]*/ready/.*)", re.DOTALL)
 _TAKEN: Final = re.compile(rb"(queues/[^/]*/)taken/(.*)", re.DOTALL)
 _ATTEMPTS: Final = re.compile(rb"(\d{1,18}) (\d{1,18}) ([01])")
+_MARKER: Final = re.compile(rb"(\d{19}) (\d{18})")
 #: This number of an item's jobs can end as "stopped" without using an attempt. Later stops count as
 #: failures. A timeout around a hanging job is also a stop, and would otherwise repeat it forever.
 _FREE_STOPS: Final = 10
@@ -151,7 +159,7 @@ class QueueLengths(NamedTuple):
         """Compute the lengths with `count`, which returns the number of keys in a part of a queue.
 
         Timers are sorted by time, not by queue. So the delayed items are computed as the items that
-        are neither ready nor taken.
+        are neither ready nor taken. This includes the successors.
         """
         items, ready, taken, dead = map(count, (b"items", b"ready", b"taken", b"dead"))
         return cls(name, ready, max(items - ready - taken, 0), taken, dead)
@@ -193,6 +201,31 @@ class _Attempts(NamedTuple):
 
     def encode(self) -> bytes:
         return b"%d %d %d" % self
+
+
+class _Marker(NamedTuple):
+    """The item with a key that was never taken: the value of the key in keys/.
+
+    The value is empty if there is no such item, because the only item with this key was taken.
+
+    Attributes:
+        revision: the beginning of the item's ID.
+        due: for a successor, the end of its delay in microseconds of elapsed time; or 0.
+    """
+
+    revision: int
+    due: int = 0
+
+    @classmethod
+    def of(cls, kv: StoredKey | None) -> _Marker | None:
+        match = kv and _MARKER.fullmatch(kv.value)
+        return cls(int(match[1]), int(match[2])) if match else None
+
+    def encode(self) -> bytes:
+        return b"%019d %018d" % self
+
+    def item_id(self, key: bytes) -> bytes:
+        return b"%019d/%s" % (self.revision, key)
 
 
 def prefix_of(kind: Literal["maps", "queues"], name: str) -> bytes:
@@ -249,13 +282,13 @@ class Coordination(KeyValueStore):
         if new.lease or (old and old.lease):
             self.taken_bytes += _taken_size(new) - _taken_size(old)
 
-    def _grant_own(self, ttl: float, request: bytes = b"") -> int:
+    def _grant_own(self, ttl: float, request: bytes = b"", count: int = 1) -> int:
         """Create a lease for the key that the next revision writes, and return its id."""
         # After a recovery, the revision is larger than the range.
         lease_id = _LEASE_IDS[self._next_revision() % len(_LEASE_IDS)]
         # A client of etcd can choose any id, so this one can be in use. With 0, `_grant` finds
         # another.
-        return self._grant(ttl, 0 if lease_id in self.leases else lease_id, request).id
+        return self._grant(ttl, 0 if lease_id in self.leases else lease_id, request, count).id
 
     def _first(self, prefix: bytes) -> StoredKey | None:
         """Return the lowest key that begins with `prefix`, or None."""
@@ -315,17 +348,32 @@ class Coordination(KeyValueStore):
             count: the number of contenders that can hold the lock at a time.
             value: the value of the key, which names the client.
             request: a name for `withdraw`.
+
+        Raises:
+            ConfigError: a contender has another `count`.
         """
         validate_put(Put(key := lock_key(name, _LEASE_IDS.start), value))
         self._check_request(ttl, request)
+        self._check_count(name, count)
         self._check_space(LEASE_BYTES + stored_size(StoredKey(key, value, lease=_LEASE_IDS.start)))
-        lease_id = self._grant_own(ttl, request)
+        lease_id = self._grant_own(ttl, request, count)
         key = lock_key(name, lease_id)
         # A client of etcd may have created this key. A put would keep its old `create_revision` as
         # the token, and the new contender would pass the waiters.
         self.delete(DeleteRange(key))
         self._put(Put(key, value, lease_id), self._next_revision())
         return self._position_of(name, self.values[key], count)
+
+    def _check_count(self, name: str, count: int) -> None:
+        order = self._order_of(name)
+        # Only clients of etcd join without this check. All contenders after such a client have its
+        # count of 1, so the first and the last contender show each difference.
+        for _, key in order[:1] + order[-1:]:
+            if (other := self.leases[self.values[key].lease].count) != count:
+                raise ConfigError(
+                    f"the lock {name!r:.200} has a holder or a waiter with count={other}, so "
+                    f"count={count} is refused: use the same count in all clients, or another name"
+                )
 
     def lock_position(self, name: str, token: int, count: int) -> LockPosition | None:
         """Return the position of the contender with `token`, or None if its key was deleted."""
@@ -377,8 +425,10 @@ class Coordination(KeyValueStore):
 
     def write_item(
         self, key: bytes, value: bytes | None, ttl: float | Literal["keep"], if_version: int | None
-    ) -> int:
-        """Set a key of a map. Return the store's revision, or 0 if nothing was changed.
+    ) -> int | None:
+        """Set a key of a map, and return the store's revision.
+
+        Without a change, return None for a wrong `if_version`, and 0 if there is nothing to delete.
 
         Args:
             value: None deletes the key.
@@ -388,7 +438,9 @@ class Coordination(KeyValueStore):
         """
         validate_put(Put(key, value or b""))
         old = self.values.get(key, StoredKey(key))
-        if if_version not in (None, old.mod_revision) or (value is None and not old.version):
+        if if_version not in (None, old.mod_revision):
+            return None
+        if value is None and not old.version:
             return 0
         if value is None:
             self.delete(DeleteRange(key))
@@ -478,25 +530,50 @@ class Coordination(KeyValueStore):
     def enqueue(self, name: str, value: bytes, key: str, delay: float) -> bool:
         """Add an item that is ready after `delay` seconds.
 
-        Return False without a change if `key` is not empty and the queue has an item with this key.
+        If an item with `key` was never taken, only replace its value, and return False.
         """
         queue = prefix_of("queues", name)
-        marker = queue + b"keys/" + key.encode()
-        validate_put(Put(marker, value))
+        item_key = key.encode()
+        marker_key = queue + b"keys/" + item_key
+        validate_put(Put(marker_key, value))
         _check_seconds(delay)
-        if key and marker in self.values:
-            return False
+        waiting = self._waiting(queue, item_key)
+        now = self.clock.elapsed
 
         def puts(revision: int) -> list[Put]:
-            item_id = b"%019d/%s" % (revision, key.encode())
-            ready = _delayed(queue + b"ready/" + item_id, delay, self.clock.elapsed)
-            item = [Put(queue + b"items/" + item_id, value), Put(ready, _Attempts().encode())]
-            return [Put(marker), *item] if key else item
+            due = math.ceil((now + delay) / _MICROSECOND) if delay else 0
+            marker = waiting or _Marker(revision, due)
+            item_id = marker.item_id(item_key)
+            item = Put(queue + b"items/" + item_id, value)
+            if waiting:
+                return [item]
+            ready = Put(_delayed(queue + b"ready/" + item_id, delay, now), _Attempts().encode())
+            if not key:
+                return [item, ready]
+            if marker_key in self.values:  # the item is a successor
+                return [Put(marker_key, marker.encode()), item]
+            return [Put(marker_key, marker.encode()), item, ready]
 
-        self._check_space(sum(stored_size(StoredKey(put.key, put.value)) for put in puts(0)))
+        self._check_space(sum(map(self._growth, puts(0))))
         for put in puts(revision := self._next_revision()):
             self._put(put, revision)
-        return True
+        return waiting is None
+
+    def _waiting(self, queue: bytes, key: bytes) -> _Marker | None:
+        """Return the marker of the item with `key` that was never taken, if there is one."""
+        marker = _Marker.of(self.values.get(queue + b"keys/" + key)) if key else None
+        return marker if marker and queue + b"items/" + marker.item_id(key) in self.values else None
+
+    def _pass_key(self, queue: bytes, item_id: bytes, revision: int) -> None:
+        """Start the successor of an item that no longer exists. Without one, free its key."""
+        key = item_id.partition(b"/")[2]
+        if successor := self._waiting(queue, key):
+            now = self.clock.elapsed
+            delay = max(successor.due * _MICROSECOND - now, 0)
+            ready = _delayed(queue + b"ready/" + successor.item_id(key), delay, now)
+            self._put(Put(ready, _Attempts().encode()), revision)
+        else:
+            self._delete(DeleteRange(queue + b"keys/" + key), revision)
 
     def take(self, name: str, ttl: float, max_attempts: int, request: bytes = b"") -> Delivery:
         """Give the oldest ready item a new lease of `ttl` seconds, and return it.
@@ -518,11 +595,16 @@ class Coordination(KeyValueStore):
             revision = self._next_revision()
             self._delete(DeleteRange(ready.key), revision)
             if item := self.values.get(queue + b"items/" + item_id):
+                item_key = item_id.partition(b"/")[2]
+                waiting = self._waiting(queue, item_key)
+                if waiting and waiting.item_id(item_key) == item_id:
+                    self._put(Put(queue + b"keys/" + item_key), revision)
                 failed, stopped, _ = _Attempts.of(ready)
                 key = queue + b"taken/" + item_id
                 value = _Attempts(failed, stopped, failed + 1 >= max_attempts).encode()
                 self._put(Put(key, value, self._grant_own(ttl, request)), revision)
                 return Delivery(revision, self.values[key], item.value, failed + 1)
+            self._pass_key(queue, item_id, revision)
         return Delivery(self.revision)
 
     def _end_job(self, taken: StoredKey, outcome: BlockEnd, delay: float) -> None:
@@ -531,15 +613,16 @@ class Coordination(KeyValueStore):
         `taken` is the job's key in taken/. The caller has already deleted it.
         """
         queue, item_id = _TAKEN.findall(taken.key)[0]
+        revision = self._next_revision()
         if not (item := self.values.get(queue + b"items/" + item_id)):
+            self._pass_key(queue, item_id, revision)
             return
         (failed, stopped, is_last) = _Attempts.of(taken)
-        revision = self._next_revision()
         if outcome == "stopped" and stopped >= _FREE_STOPS:
             outcome = "failed"
         if outcome == "done" or (outcome == "failed" and is_last):
             self._delete(DeleteRange(item.key), revision)
-            self._delete(DeleteRange(queue + b"keys/" + item_id.partition(b"/")[2]), revision)
+            self._pass_key(queue, item_id, revision)
             if outcome == "failed":
                 self._put(Put(queue + b"dead/" + item_id, item.value), revision)
             return

@@ -38,7 +38,7 @@ async def test_a_member_and_a_client_share_locks_and_changes(
             async with member.lock("a"):
                 with pytest.raises(WaitTimeout):
                     await client.lock("a", wait=0).__aenter__()
-            numbers, events = member.map("n", int), client.map("n", int).watch(after=0)
+            numbers, events = member.map("n", int), await client.map("n", int).watch(after=0)
             await numbers.set("0", 0)
             assert (await anext(events)).value == 0
             for number in range(1, 50):  # the reader is slow, so its watch pauses
@@ -48,7 +48,7 @@ async def test_a_member_and_a_client_share_locks_and_changes(
             await member._connection.caller.set_limit("history_bytes", 1)
             version = await numbers.set("0", 0)
             with pytest.raises(ChangesLost):
-                await anext(client.map("n", int).watch(after=1))
+                await anext(await client.map("n", int).watch(after=1))
             assert (await anext(events)).version == version
             waiting = asyncio.ensure_future(anext(events))
         with pytest.raises(NodeStopped):
@@ -120,7 +120,7 @@ async def test_the_primitives_survive_the_leader(tmp_path: Path, fault: int) -> 
         leader = service.nodes[await service.leader()]
         for _ in range(3):
             workers.create_task(work(await service.connect()))
-        async with cluster.lock("a", ttl=15), aclosing(numbers.watch(after=0)) as events:
+        async with cluster.lock("a", ttl=15), aclosing(await numbers.watch(after=0)) as events:
             assert (await anext(events)).value == 0
             for number in range(1, 100):
                 writing = asyncio.gather(
@@ -141,7 +141,7 @@ async def test_waiting_clients_follow_the_recovery_of_a_follower(tmp_path: Path)
         await service.spawn(*service.addresses)
         watcher, observer = await service.connect(), await service.connect()
         await watcher.map("n", int).set("n", 1)
-        events, leaders = watcher.map("n", int).watch(after=0), observer.election("e").watch()
+        events, leaders = await watcher.map("n", int).watch(after=0), observer.election("e").watch()
         assert ((await anext(events)).value, await anext(leaders)) == (1, None)
         survivor = min({*service.addresses} - {await service.leader()})
         for node in service.nodes.values():
@@ -192,12 +192,12 @@ async def test_a_stream_without_watches_ends(
         assert isinstance(source, remote.RemoteEvents)
         await numbers.set("n", 1)
         for _ in range(2):
-            async with aclosing(numbers.watch(after=0)) as events:
+            async with aclosing(await numbers.watch(after=0)) as events:
                 assert (await anext(events)).value == 1
             assert source._task is not None
             await asyncio.wait_for(source._task, 20)
         with pytest.raises(ProposalTooLarge):
-            await anext(numbers.watch(prefix="k" * 800_000))
+            await anext(await numbers.watch(prefix="k" * 800_000))
 
 
 @pytest.mark.long
@@ -209,7 +209,7 @@ async def test_a_client_that_only_watches_notices_another_cluster(
     async with connect(address) as client:
         async with serve(address=address, cluster=[address], data_dir=tmp_path / "a") as member:
             await member.map("n", int).set("n", 1)
-            events = client.map("n", int).watch(after=0)
+            events = await client.map("n", int).watch(after=0)
             assert (await anext(events)).value == 1
         assert await asyncio.to_thread(main, ["recover", "--yes", str(tmp_path / "a")]) == 0
         directory = tmp_path / ("a" if error is ChangesLost else "b")

@@ -40,8 +40,8 @@ async def test_watches_show_the_loss_of_the_cluster_and_end(
     async with client, Cluster(lambda: nullcontext((caller, hub))) as cluster:
         values = cluster.map("m", int)
         await values.set("k", 1)
-        watches: list[Any] = [values.watch(after=0), cluster.election("e").watch(timeout=20)]
-        watches.append(patient := values.watch(after=0, timeout=None))
+        watches: list[Any] = [await values.watch(after=0), cluster.election("e").watch(timeout=20)]
+        watches.append(patient := await values.watch(after=0, timeout=None))
         for watch in watches:
             assert not watch.is_connected
             await anext(watch)
@@ -90,7 +90,7 @@ async def test_an_election_does_not_disconnect(
     leader, follower, _ = await members.roles()
     backend = members.callers[follower], await members.start_service(follower)
     async with Cluster(lambda: nullcontext(backend)) as cluster:
-        waiting = following(watch := cluster.map("m", int).watch())
+        waiting = following(watch := await cluster.map("m", int).watch())
         await asyncio.sleep(4.9)  # shortly before a check
         leader.crash()
         for _ in range(40):

@@ -12,6 +12,8 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, nullcontext, suppress
+from dataclasses import make_dataclass
+from functools import partial
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -132,7 +134,7 @@ async def test_names_and_locks_of_etcd(cluster: Cluster, probe: Probe) -> None:
 
 @connected
 async def test_a_cancellation_at_any_time_leaves_nothing(cluster: Cluster, probe: Probe) -> None:
-    queue = cluster.queue("q", int, max_attempts=1)
+    queue = cluster.queue("q", int)
     await queue.put(1)
     for step in range(30):
         task = asyncio.gather(use(cluster.lock("a")), use(cluster.lock("a")))
@@ -141,7 +143,7 @@ async def test_a_cancellation_at_any_time_leaves_nothing(cluster: Cluster, probe
         await asyncio.sleep(0.1)
         assert not probe.state.leases
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(use(queue.take()), 1e-5)
+        await asyncio.wait_for(use(queue.take(max_attempts=1)), 1e-5)
     await asyncio.sleep(0.1)
     assert (await use(queue.take(wait=0))).attempt == 1
 
@@ -299,11 +301,11 @@ async def test_the_end_of_a_connection_withdraws_a_running_request(
 
 @connected
 async def test_a_job_does_not_begin_with_a_lost_lease(cluster: Cluster, probe: Probe) -> None:
-    queue = cluster.queue("q", int, max_attempts=1)
+    queue = cluster.queue("q", int)
     await queue.put(1)
     probe.world.network.isolate("client1")
     asyncio.get_running_loop().call_later(1.5, probe.world.heal)
-    await use(queue.take(ttl=1), 5)
+    await use(queue.take(ttl=1, max_attempts=1), 5)
     assert (await queue.size(), await queue.dead_letters.items()) == (0, [])
 
 
@@ -374,17 +376,18 @@ async def test_a_long_job_runs_once_within_its_time_limit(cluster: Cluster, prob
 
 @connected
 async def test_the_first_stops_of_workers_use_no_attempt(cluster: Cluster, probe: Probe) -> None:
-    queue = cluster.queue("q", int, max_attempts=1, retry_delay=100)
+    queue = cluster.queue("q", int)
+    take = partial(queue.take, wait=0, max_attempts=1, retry_delay=100)
     await queue.put(1)
     killed = type("GreenletExit", (BaseException,), {})  # gevent stops a greenlet with it
     for stop in [KeyboardInterrupt, SystemExit, killed, killed] * 2:
         with suppress(stop):
-            async with queue.take(wait=0):
+            async with take():
                 raise stop
     for _ in range(3):
         assert await queue.dead_letters.items() == []
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(use(queue.take(wait=0), 100), 1)
+            await asyncio.wait_for(use(take(), 100), 1)
     assert len(await queue.dead_letters.items()) == 1
 
 
@@ -414,7 +417,8 @@ async def test_a_contender_does_not_read_the_others(cluster: Cluster, probe: Pro
 
     probe.state.values = Counting()
     await asyncio.gather(*(use(cluster.lock("a")) for _ in range(30)))
-    assert 30 <= probe.requests["keys"] <= 30 * 3
+    # Its own key at the request and after the wait, and the first and last one for their count.
+    assert 30 <= probe.requests["keys"] <= 30 * 4
     assert not probe.state.locks
 
 
@@ -472,8 +476,64 @@ async def test_the_size_of_a_queue_and_the_result_of_put(cluster: Cluster, probe
         await use(queue.take(wait=0))
     assert await queue.put(1, key="k")
     async with queue.take(wait=0):
-        assert (await queue.put(1, key="k"), await queue.size()) == (False, 1)
-    assert await queue.size() == 0
+        assert (await queue.put(2, key="k"), await queue.size()) == (True, 2)
+        assert (await queue.put(3, key="k"), await queue.size()) == (False, 2)
+    assert ((await use(queue.take(wait=0))).item, await queue.size()) == (3, 0)
+    assert not probe.state.values
+
+
+@pytest.mark.parametrize("end", ["done", "dead", "expired", "deleted"])
+@connected
+async def test_an_item_follows_the_taken_one_with_its_key(
+    cluster: Cluster, probe: Probe, end: str
+) -> None:
+    queue = cluster.queue("q", str)
+    await queue.put("old", key="k")
+    with suppress(KeyError):
+        async with queue.take():
+            raise KeyError
+    assert await queue.put("new", key="k", delay=10)
+    due = probe.world.now + 10
+    with suppress(KeyError, LeaseLost):
+        async with queue.take(ttl=1, time_limit=1, max_attempts=2) as job:
+            assert job.item == "old"
+            if end == "dead":
+                raise KeyError
+            if end == "deleted":
+                key = job._own.key.replace(b"taken", b"items")
+                await probe.call(Coordination.delete, DeleteRange(key))
+            await asyncio.sleep(3 if end == "expired" else 0)
+    job = await use(queue.take(wait=11))
+    assert (job.item, job.attempt, probe.world.now) == ("new", 1, pytest.approx(due, abs=0.6))
+    dead = [item.value for item in await queue.dead_letters.items()]
+    assert dead == ["old"] * (end in ("dead", "expired"))
+    assert len(probe.state.values) == len(dead)
+
+
+@connected
+async def test_a_lock_refuses_another_count_while_it_is_in_use(
+    cluster: Cluster, probe: Probe
+) -> None:
+    for first, second in (1, 3), (3, 1):
+        async with cluster.lock("a", count=first):
+            with pytest.raises(ConfigError, match=f"with count={first}"):
+                await use(cluster.lock("a", count=second, wait=0))
+    async with cluster.lock("a", count=3):
+        await probe.call(Coordination.grant, 60, 255)
+        await probe.call(Coordination.put, Put(b"a/ff", lease=255))  # a client of etcd waits
+        with pytest.raises(ConfigError, match="with count=1"):
+            await use(cluster.lock("a", count=3))
+        await probe.call(Coordination.revoke, 255)
+
+
+@connected
+async def test_a_watch_begins_with_its_call(cluster: Cluster, probe: Probe) -> None:
+    values = cluster.map("m", int)
+    await values.set("before", 1)
+    watch = await values.watch()
+    await values.set("after", 2)
+    assert (await anext(watch)).key == "after"
+    await watch.aclose()
 
 
 @connected
@@ -498,7 +558,17 @@ async def test_values_that_json_would_change(cluster: Any, probe: Probe) -> None
 async def test_a_watch_after_a_version_of_another_cluster(cluster: Cluster, probe: Probe) -> None:
     for version in (await cluster.map("m", int).set("k", 1) + 1, 2**63):
         with pytest.raises(ChangesLost, match="has not reached"):
-            await anext(cluster.map("m", int).watch(after=version))
+            await anext(await cluster.map("m", int).watch(after=version))
+
+
+@connected
+async def test_an_update_deletes_no_field(cluster: Any, probe: Probe) -> None:
+    await cluster.map("m", dict[str, int]).set("k", {"x": 1, "y": 2})
+    older = cluster.map("m", make_dataclass("Point", [("x", int)]))
+    with pytest.raises(ConfigError, match="has `y`"):
+        await older.update("k", lambda point: point)
+    await older.set("k", await older.get("k"))
+    assert (await older.update("k", lambda point: point)).x == 1
 
 
 @connected
@@ -507,7 +577,7 @@ async def test_updates_back_off_and_end(cluster: Cluster, probe: Probe) -> None:
     await asyncio.gather(*(hits.update("k", lambda n: (n or 0) + 1) for _ in range(40)))
     assert await hits.get("k") == 40
     assert probe.requests["write_item"] < 40 * 6
-    with patch.object(hits, "item", return_value=None), pytest.raises(WaitTimeout, match="'k'"):
+    with patch.object(hits, "_read", return_value=None), pytest.raises(WaitTimeout, match="'k'"):
         await hits.update("k", lambda _: 0, wait=1)
 
 
@@ -518,7 +588,7 @@ async def test_a_watch_resumes_within_a_revision(cluster: Cluster, probe: Probe)
     await probe.call(Coordination.delete, DeleteRange(ALL, ALL))
     last: Event[int] | int = 0
     for key in "bcaabc":
-        last = await anext(cluster.map("m", int).watch(after=last))
+        last = await anext(await cluster.map("m", int).watch(after=last))
         assert last.key == key
 
 
@@ -575,7 +645,12 @@ async def test_versions_updates_and_ttl(cluster: Cluster, probe: Probe) -> None:
     assert probe.state.values[b"maps/a%2Fb/c"].value == '"é"'.encode()
     first = await hits.set("k", 1, if_version=0, ttl=100)
     assert await hits.items() == [Item("k", 1, first)]
-    assert [await hits.delete("k", if_version=v) for v in (1, first, None)] == [False, True, False]
+    for version in (0, 1):
+        with pytest.raises(VersionConflict):
+            await hits.delete("k", if_version=version)
+    assert [await hits.delete("k", if_version=v) for v in (first, 0, None)] == [True, False, False]
+    with pytest.raises(VersionConflict):
+        await hits.delete("k", if_version=first)
     assert await hits.set("k", 1, ttl=100) > first
     for version in (0, first):
         with pytest.raises(VersionConflict):
@@ -602,18 +677,19 @@ async def test_a_snapshot_has_one_revision_and_a_watch_continues_it(
     assert not reading.done()
     items, version = await reading
     assert items == wanted
-    assert await anext(values.watch(after=version)) == Event("k29", None, version + 1, True)
+    assert await anext(await values.watch(after=version)) == Event("k29", None, version + 1, True)
     await probe.call(Coordination.compact, version)
     with pytest.raises(ChangesLost):
-        await anext(values.watch(after=1))
+        await anext(await values.watch(after=1))
 
 
 @connected
 async def test_delay_key_retries_and_dead_letters(cluster: Cluster, probe: Probe) -> None:
-    queue = cluster.queue("q", str, max_attempts=3, retry_delay=1)
+    queue = cluster.queue("q", str)
+    take = partial(queue.take, max_attempts=3, retry_delay=1)
     for item, key, delay in [
-        ("late", "k", 3),
-        ("duplicate", "k", 0),
+        ("replaced", "k", 3),
+        ("late", "k", 0),
         ("a", None, 0),
         ("b", "b", 0),
     ]:
@@ -623,10 +699,10 @@ async def test_delay_key_retries_and_dead_letters(cluster: Cluster, probe: Probe
         with pytest.raises(WaitTimeout):
             await use(queue.take(wait=wait))
         with pytest.raises(KeyError):
-            async with queue.take(wait=1):
+            async with take(wait=1):
                 raise KeyError
     with pytest.raises(LeaseLost):
-        await use(queue.take(ttl=1, time_limit=0.5), 2)
+        await use(take(ttl=1, time_limit=0.5), 2)
     assert [item.value for item in await queue.dead_letters.items()] == ["late"]
     await queue.put("again", key="k")
     slow = asyncio.create_task(use(queue.take(ttl=1, time_limit=0.5), 3))

@@ -121,7 +121,7 @@ async def test_unread_watches_stop_neither_another_process_nor_a_renewal(
 
     programs.become("healthy")
     values = (await programs.connect()).map("other", str)
-    changes = values.watch(after=await values.set("a", ""))
+    changes = await values.watch(after=await values.set("a", ""))
     for text in ("small", "large" * 20_000):
         await values.set("a", text)
         assert await values.get("a") == text
@@ -149,7 +149,7 @@ async def test_a_watch_that_the_member_ends_is_not_reported_as_compacted(
     programs: Programs,
 ) -> None:
     values = (await programs.connect()).map("m", str)
-    changes = values.watch(after=await values.set("a", ""))
+    changes = await values.watch(after=await values.set("a", ""))
 
     async def too_large(*_: object) -> str:
         return "the events are too large"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
@@ -71,3 +73,23 @@ def test_a_value_that_would_change_is_refused(kind: Any, value: object) -> None:
 def test_other_values_return(kind: Any, value: object) -> None:
     codec = JsonCodec(kind)
     assert codec.decode(codec.encode(value), b"key") == value
+
+
+@pytest.mark.parametrize(
+    ("kind", "data", "unknown"),
+    [
+        (Task, b'{"retries": 1, "to": "ann"}', "to"),
+        (dict[str, list[Task]], b'{"a": [{}, {"to": null}]}', "a[].to"),
+        (tuple[Mail, Task], b'[{"to": "ann"}, {"to": "bob"}]', "[].to"),
+        (Mail, b'{"retries": 1}', ""),
+        (frozenset[Task], b'[{"retries": 2}, {"retries": 1}, {}]', ""),
+        (Any, b'{"to": [1.0, {"a": 2}]}', ""),
+    ],
+)
+def test_only_a_field_that_the_type_lacks_prevents_an_update(
+    kind: Any, data: bytes, unknown: str
+) -> None:
+    codec = JsonCodec(kind)
+    refusal = pytest.raises(ConfigError, match=re.escape(f"has `{unknown}`"))
+    with refusal if unknown else nullcontext():
+        codec.check_complete(codec.decode(data, b"key"), data, b"key")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import re
 import sys
-from collections import Counter
+from collections import Counter, defaultdict
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -182,10 +182,14 @@ def check_keys(state: Coordination) -> None:
 
 
 def check_queues(keys: list[bytes]) -> None:
-    """Each item is ready, is taken, or has one timer."""
+    """Each item is ready, is taken, or has one timer, unless it follows an item with its key."""
     places = [k.split(b"/", 5)[5] for k in keys if k.startswith(b"queue-timers/")]
     places += [k.split(b"/", 3)[3] for k in keys if re.match(rb"queues/.*/(ready|taken)/", k)]
-    assert Counter(places) == Counter(k.split(b"/", 3)[3] for k in keys if b"/items/" in k)
+    groups = defaultdict[tuple[bytes, bytes], list[bytes]](list)
+    for _, queue, _, item_id in (k.split(b"/", 3) for k in keys if b"/items/" in k):
+        groups[queue, item_id.partition(b"/")[2] or item_id].append(item_id)
+    assert Counter(places) == Counter(items[0] for items in groups.values())
+    assert all(len(items) <= 2 for items in groups.values())
 
 
 @pytest.mark.parametrize("seed", range(4))

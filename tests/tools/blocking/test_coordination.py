@@ -8,8 +8,9 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from contextvars import Context
+from dataclasses import make_dataclass
 from functools import partial
 from pathlib import Path
 from types import FrameType
@@ -150,6 +151,15 @@ def test_functions_run_in_the_calling_thread(cluster: blocking.Cluster) -> None:
         cluster.election("z").run(work)
     assert next(cluster.election("z").watch()) is None
     assert next(values.watch(after=0)).value == [threading.get_ident()]
+
+
+def test_a_map_misses_no_change_and_deletes_no_field(cluster: blocking.Cluster) -> None:
+    points = cluster.map("points", dict[str, int])
+    with closing(points.watch()) as watch:
+        points.set("first", {"x": 1, "y": 2})
+        assert next(watch).key == "first"
+    with pytest.raises(ConfigError, match="has `y`"):
+        cluster.map("points", make_dataclass("Point", [("x", int)])).update("first", lambda p: p)
 
 
 def test_another_thread_closes_a_watch(cluster: blocking.Cluster) -> None:
