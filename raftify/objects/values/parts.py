@@ -22,6 +22,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftify.errors.arguments import short_repr
+from raftify.objects.values.forms.basic import Form
 from raftify.objects.values.forms.classes import EXTRA, FieldsForm
 
 
@@ -67,9 +68,17 @@ def _is_frozen(kind: Any) -> bool:
 
 
 class MutableParts:
-    """Searches the values of one hint. `forms` are the forms of the classes in that hint."""
+    """Searches the values of one hint.
 
-    def __init__(self, forms: Iterable[FieldsForm]) -> None:
+    Args:
+        root: the form of the hint.
+        forms: the forms of the classes in the hint.
+    """
+
+    def __init__(self, root: Form, forms: Iterable[FieldsForm]) -> None:
+        is_flat = isinstance(root, FieldsForm) and all(a.form.is_immutable for a in root.attributes)
+        #: The number of the mutable objects that a value can have. 2 stands for any higher number.
+        self.most = 0 if root.is_immutable else 1 if is_flat else 2
         self._kinds = _BUILT_IN.copy()
         # A generic class has one form for each of its arguments. A typed dict is a plain dict.
         fields: dict[type, dict[str, None]] = {}
