@@ -8,10 +8,9 @@ MessagePack does not keep that order, so keys have a separate encoding:
 - An `int` begins with a byte for its sign and its length: -1 is 7F FF, 5 is 81 05, and 256 is 82 01
   00.
 - A `date` is stored as an `int`, and a `UUID` as its 16 bytes.
-- A `datetime` is a byte that says whether it has a zone, and an `int`. All times without a zone
-  sort before those with a zone.
+- A `datetime` is an `int`: the microseconds since 1970 in UTC.
 - A member of an enum is stored as its value if all values are `int` or all are `str`, and otherwise
-  as its name. The members sort in that order, not in the order of their definition.
+  as its name.
 - A tuple is its encoded items, joined. So ("a", 5) is 61 00 00 81 05.
 
 A `Literal` or a named tuple of these types is also supported. Another type of keys, such as `float`
@@ -23,11 +22,17 @@ descriptions, so that a tool can decode keys without the user's class.
 
 Invariants:
 
-- Equal keys have equal bytes. A `datetime` with a zone therefore returns in UTC.
+- Equal keys have equal bytes. So the zone of a `datetime` is not stored.
+- If `sorted` can sort the keys, the bytes have the same order. Otherwise each operation that
+  depends on the order raises TypeError. For that, a `datetime` without a zone is never valid,
+  because Python cannot compare it with one that has a zone. The members of a plain `Enum` are valid
+  keys, but `check_order` and `check_range` refuse to select records by their order.
 - No encoded key is a prefix of another one of the same type. So tuples sort item by item, and all
   tuples with the same first items are one range.
-- Only `check_literals` compares a key with the values of a `Literal`. The other methods accept any
-  value of that type: an earlier release can have stored it, and a bound or a prefix is not a key.
+- A stored key returns as it was: `check_stored` refuses a `datetime` that is not in UTC, and a
+  named tuple of another class. It also refuses a value that a `Literal` lacks. The other methods
+  accept these keys. A lookup or a bound is not stored, and an earlier release can have stored
+  another value of the `Literal`.
 - The bytes do not say which type they have. Decoding needs the type annotation, or the stored
   `KeyLayout`.
 """
@@ -37,6 +42,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta
 from enum import Enum, Flag
+from itertools import pairwise
 from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
 from uuid import UUID
 
@@ -51,7 +57,6 @@ from raftify.objects.values.forms.scalars import real_class
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_NAIVE_EPOCH: Final = _EPOCH.replace(tzinfo=None)
 
 
 class KeyLayout(Struct, omit_defaults=True):
@@ -89,6 +94,8 @@ class _Part(NamedTuple):
     parts: tuple[_Part, ...] = ()
     #: The values of a `Literal`. Empty for other hints.
     literals: tuple[object, ...] = ()
+    #: The name of an enum in the key whose members cannot be compared, or "".
+    unordered: str = ""
 
 
 def _pack_bytes(key: bytes) -> bytes:
@@ -133,18 +140,17 @@ def _unpack_date(data: bytes, offset: int) -> tuple[date, int]:
 
 
 def _pack_datetime(key: datetime) -> bytes:
-    """Return "n" for a time without a zone or "u" for UTC, and the microseconds since 1970.
-
-    Equal times are one key, as in a dict. So the zone is not stored, and the key returns in UTC.
-    """
     if key.utcoffset() is None:
-        return b"n" + _pack_int((key - _NAIVE_EPOCH) // _MICROSECOND)
-    return b"u" + _pack_int((key.astimezone(UTC) - _EPOCH) // _MICROSECOND)
+        raise ValueError(
+            "a datetime without a zone cannot be compared with `context().now`: use "
+            "`datetime.now(UTC)`, or give it its zone and call `astimezone(UTC)`"
+        )
+    return _pack_int((key.astimezone(UTC) - _EPOCH) // _MICROSECOND)
 
 
 def _unpack_datetime(data: bytes, offset: int) -> tuple[datetime, int]:
-    count, end = _unpack_int(data, offset + 1)
-    return (_NAIVE_EPOCH if data[offset] == ord("n") else _EPOCH) + count * _MICROSECOND, end
+    count, end = _unpack_int(data, offset)
+    return _EPOCH + count * _MICROSECOND, end
 
 
 _SIMPLE: Final = {
@@ -171,17 +177,41 @@ def _pack(part: _Part, key: object) -> bytes:
     return part.pack(key)
 
 
-def _has_literals(part: _Part) -> bool:
-    return bool(part.literals) or any(map(_has_literals, part.parts))
+def _needs_check(part: _Part) -> bool:
+    """Return True if `_check_stored` can refuse a key."""
+    return bool(part.literals or part.parts) or part.layout.kind == "datetime"
 
 
-def _check_literals(part: _Part, key: Any) -> None:
-    """Raise ValueError if `key`, which has the right type, has a value that a `Literal` lacks."""
+def _check_stored(part: _Part, key: Any) -> None:
+    """Raise ValueError if `key`, which `_pack` has accepted, must not be stored."""
     if part.literals and key not in part.literals:
         expected = " or ".join(map(short_repr, part.literals))
         raise ValueError(f"expected {expected}, not {short_repr(key)}")
+    if part.parts:
+        _check_stored_tuple(part, key)
+    # Without a date, only a zone with a fixed offset has an offset. So this accepts each class for
+    # UTC, but not London in winter.
+    elif part.layout.kind == "datetime" and key.tzinfo.utcoffset(None) != timedelta():
+        raise ValueError(
+            "a datetime would return in UTC, with another hour and date: call `astimezone(UTC)`, "
+            "and put the local time into the value"
+        )
+
+
+def _check_stored_tuple(part: _Part, key: Any) -> None:
+    # A plain tuple for a named one is valid, because it has no names that could be lost.
+    if type(key) is not tuple:
+        if type(key) is not part.kind:
+            found = type(key).__name__
+            raise ValueError(
+                f"a {found} would return as a {part.kind.__name__}: use {found} in the hint, or "
+                "pass `tuple(key)`"
+            )
+        if attributes := getattr(key, "__dict__", None):
+            raise ValueError(f"a key cannot store `{min(attributes)}`: put it into the value")
     for position, item_part in enumerate(part.parts):
-        _check_literals(item_part, key[position])
+        if _needs_check(item_part):
+            _check_stored(item_part, key[position])
 
 
 def _tuple_part(kind: type, parts: list[_Part], names: Sequence[str] = ()) -> _Part:
@@ -199,21 +229,63 @@ def _tuple_part(kind: type, parts: list[_Part], names: Sequence[str] = ()) -> _P
 
     positions: dict[str, int | str] = {name: position for position, name in enumerate(names)}
     layout = KeyLayout("tuple", [part.layout for part in parts], positions)
-    return _Part(kind, layout, pack, unpack, (*parts,))
+    unordered = next((part.unordered for part in parts if part.unordered), "")
+    return _Part(kind, layout, pack, unpack, (*parts,), unordered=unordered)
 
 
 def _enum_part(kind: type, values: dict[str, int | str], members: dict[str, Any]) -> _Part:
     """Return the codec of an enum, from the stored values and the members by their stored names."""
     base = _SIMPLE[type(next(iter(values.values()), "")).__name__]
     packed = {members[name]: base.pack(value) for name, value in values.items()}
+    identities = {*map(id, members.values())}
     by_value = {value: members[name] for name, value in values.items()}
+
+    def pack(key: object) -> bytes:
+        data = packed.get(key)
+        # `_missing_` of an enum can create further objects, also with the name of a member. The
+        # keys of a tool are the names, whose identity has no meaning.
+        if data is None or (kind is not str and id(key) not in identities):
+            raise ValueError("it is not a member of its enum")
+        return data
 
     def unpack(data: bytes, offset: int) -> tuple[Any, int]:
         value, end = base.unpack(data, offset)
         return by_value[value], end
 
     layout = KeyLayout("enum", members=dict(sorted(values.items())))
-    return _Part(kind, layout, packed.__getitem__, unpack)
+    return _Part(kind, layout, pack, unpack)
+
+
+def _part_of_enum(kind: type[Enum], place: str) -> _Part:
+    """Return the codec of an enum. Raise ConfigError if `sorted` gives another order."""
+    members: dict[str, Any] = member_names(kind)
+    uses_values = {type(member.value) for member in members.values()} in ({int}, {str})
+    values = {name: member.value if uses_values else name for name, member in members.items()}
+    part = _enum_part(kind, values, members)
+    stored = sorted(members.values(), key=part.pack)
+    try:
+        is_sorted = all(low < high for low, high in pairwise(stored))
+    except TypeError:
+        return part._replace(unordered=kind.__name__)
+    if not is_sorted:
+        raise ConfigError(
+            f"{place} has keys of the enum {kind.__name__}, whose order cannot be stored. Give its "
+            "members values of the type int in the order of `<`"
+        )
+    return part
+
+
+def _part_of_named_tuple(kind: Any, place: str) -> _Part:
+    """Return the codec of a named tuple. Raise ConfigError if it is not compared like a tuple."""
+    if kind.__lt__ is not tuple.__lt__ or kind.__eq__ is not tuple.__eq__:
+        raise ConfigError(
+            f"{place} has keys of the type {kind.__name__}, but a table compares them item by "
+            "item: remove `__lt__` and `__eq__`, and order the fields as they should be sorted"
+        )
+    hints = hints_of(kind, place)
+    fields = {name: hints.get(name, Any) for name in kind._fields}
+    names = [split_alias(field, name, place)[1] for name, field in fields.items()]
+    return _tuple_part(kind, [_part_of(field, place) for field in fields.values()], names)
 
 
 def _part_of(declared: Any, place: str) -> _Part:
@@ -228,14 +300,10 @@ def _part_of(declared: Any, place: str) -> _Part:
         hint = real_class(hint)
         if (part := _SIMPLE.get(hint.__name__)) and part.kind is hint:
             return part
-        if issubclass(hint, tuple) and (hints := hints_of(hint, place)):
-            names = [split_alias(field, name, place)[1] for name, field in hints.items()]
-            return _tuple_part(hint, [_part_of(field, place) for field in hints.values()], names)
+        if issubclass(hint, tuple) and hasattr(hint, "_fields") and hint._fields:
+            return _part_of_named_tuple(hint, place)
         if issubclass(hint, Enum) and not issubclass(hint, Flag):
-            members = member_names(hint)
-            has_order = {type(member.value) for member in members.values()} in ({int}, {str})
-            values = {name: member.value if has_order else name for name, member in members.items()}
-            return _enum_part(hint, values, members)
+            return _part_of_enum(hint, place)
     raise ConfigError(
         f"{place} has keys of the type {getattr(hint, '__name__', hint)}, which have no stored "
         "order. Use str, bytes, int, UUID, date, datetime, an enum, or a tuple of them with a "
@@ -269,22 +337,47 @@ class KeyCodec:
         self.hint, self.place = hint, place
         self._part = _stored_part(hint) if isinstance(hint, KeyLayout) else _part_of(hint, place)
         self.layout = self._part.layout
-        self._has_literals = _has_literals(self._part)
+        self._needs_check = _needs_check(self._part)
 
     def pack(self, key: object) -> bytes:
         """Return the bytes of `key`. Raise TypeError if it has another type than the hint."""
         try:
             return _pack(self._part, key)
-        except (ValueError, OverflowError, KeyError) as error:
+        except (ValueError, OverflowError) as error:
             raise self._invalid_key(key, error) from None
 
-    def check_literals(self, key: object) -> None:
-        """Raise TypeError if a `Literal` in the hint excludes `key`, which `pack` has accepted."""
-        if self._has_literals:
+    def check_stored(self, key: object) -> None:
+        """Raise TypeError if `key`, which `pack` has accepted, is valid only for a lookup."""
+        if self._needs_check:
             try:
-                _check_literals(self._part, key)
+                _check_stored(self._part, key)
             except ValueError as error:
                 raise self._invalid_key(key, error) from None
+
+    def check_order(self, common: int = 0) -> None:
+        """Raise TypeError unless Python can sort keys whose first `common` items are equal."""
+        if not self._part.unordered:
+            return
+        for part in (self._part.parts or [self._part])[common:]:
+            if part.unordered:
+                raise TypeError(
+                    f"{self.place}: this operation depends on the order of the keys, but the "
+                    f"members of {part.unordered} have no order. Derive it from IntEnum or "
+                    "StrEnum, or use `items` or `with_prefix` without `reverse` and `limit`"
+                )
+
+    def check_range(self, start: Any, stop: Any) -> None:
+        """Raise TypeError unless Python can compare the keys between two bounds with them.
+
+        `pack` has accepted each bound that is not None.
+        """
+        if not self._part.unordered or (start is None and stop is None):
+            return
+        common = 0
+        if self._part.parts and start is not None and stop is not None:
+            while common < len(start) and start[common] == stop[common]:
+                common += 1
+        self.check_order(common)
 
     def _invalid_key(self, key: object, error: Exception) -> TypeError:
         return TypeError(f"{self.place}: invalid key {short_repr(key)}: {error}")
@@ -314,5 +407,5 @@ class KeyCodec:
             )
         try:
             return b"".join(map(_pack, self._part.parts, parts))
-        except (ValueError, OverflowError, KeyError) as error:
+        except (ValueError, OverflowError) as error:
             raise TypeError(f"{self.place}: invalid prefix {parts!r:.60}: {error}") from None

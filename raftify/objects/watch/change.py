@@ -245,6 +245,8 @@ def watched_keys(
             low = field.prefix + keys.pack_prefix(*parts)
             return low, after_prefix(low)
         low = field.prefix + (b"" if start is None else keys.pack(start))
-        return low, after_prefix(field.prefix) if stop is None else field.prefix + keys.pack(stop)
+        high = after_prefix(field.prefix) if stop is None else field.prefix + keys.pack(stop)
+        keys.check_range(start, stop)
     except TypeError as error:
         raise ConfigError(str(error)) from None
+    return low, high
