@@ -36,6 +36,7 @@ from raftify.objects.values.forms.basic import (
 )
 from raftify.objects.values.forms.classes import IGNORABLE, UNSET
 from raftify.objects.values.forms.scalars import Extension
+from raftify.objects.values.forms.zones import StoredZone
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 
 #: The number of types in the text of one field. A class is shown at each of its uses, so a small
@@ -74,7 +75,9 @@ def parse_key(layout: KeyLayout, texts: list[str]) -> bytes:
             for part, text in zip(parts[: len(texts)], texts, strict=True)
         )
     except (ValueError, TypeError):
-        raise ConfigError(f"{' '.join(texts):.100} is not a {_key_hint(layout)}") from None
+        has_time = any(part.kind == "datetime" for part in parts)
+        advice = ". A datetime needs an offset, as in 2030-01-31T12:00Z" if has_time else ""
+        raise ConfigError(f"{' '.join(texts):.100} is not a {_key_hint(layout)}{advice}") from None
 
 
 def show_value(data: bytes) -> Any:
@@ -152,7 +155,7 @@ def _scalar(value: Any) -> Any:
         return [_scalar(item) for item in value]
     if isinstance(value, bytes | bytearray):
         return value.hex()
-    if isinstance(value, datetime | time) and isinstance(value.tzinfo, ZoneInfo):
+    if isinstance(value, datetime | time) and isinstance(value.tzinfo, ZoneInfo | StoredZone):
         return f"{value.isoformat()}[{value.tzinfo.key}]"
     if isinstance(value, date | time):
         return value.isoformat()

@@ -168,6 +168,7 @@ EXACT: list[tuple[Any, Any]] = [
     (datetime, datetime(2026, 10, 25, 2, 30, tzinfo=BERLIN, fold=1)),
     (datetime, datetime(2026, 1, 1, 0, 0, 0, 7, tzinfo=UTC)),
     (datetime, datetime(1, 1, 1, tzinfo=timezone(timedelta(hours=-3), "Rio"))),
+    (time, time(tzinfo=timezone(timedelta(), ""))),
     (list[date | datetime], [date.max, datetime.max]),  # noqa: DTZ901 - a naive one
     (tuple[time, timedelta], (time(1, 2, tzinfo=timezone(timedelta(hours=1))), timedelta.min)),
     (deque[int], deque([1, 2], maxlen=2)),
@@ -190,7 +191,7 @@ EXACT: list[tuple[Any, Any]] = [
     (Tree, Tree([Tree(next=Tree())])),
     (Page[Pair], Page([Pair("a")])),
     (AccountPage, AccountPage([Account(1)])),
-    (list[Options], [{"size": 1}, {"size": 1, "note": ""}]),
+    (list[Options], [{"size": 1}, {"size": 1, "note": ""}, {"note": "", "size": 1}]),
     (Order, ORDER),
     (Profile, PROFILE),
     (Box[Account], Box[Account](content=Account(1))),

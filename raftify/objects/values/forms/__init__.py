@@ -4,6 +4,7 @@ hints.py    compiles a type hint to a form
 basic.py    the base class, and the forms of scalars, enums, containers and unions
 classes.py  the forms of dataclasses, pydantic models, named tuples and typed dicts
 scalars.py  the bytes of dates, decimal numbers and other values without parts
+zones.py    the bytes of time zones
 aliases.py  `StoredAs`
 budget.py   limits the work for decoding the arguments of a call
 """

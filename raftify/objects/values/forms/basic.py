@@ -27,7 +27,7 @@ Invariants:
 
 - `read(write(value))` returns an equal value with the same types, or `write` raises Mismatch.
 - The plain data of a value is the same in each process. For that, the items of a set are sorted. A
-  dict keeps its order.
+  dict keeps its order, also a typed dict.
 - The hint selects each class. The data can only choose among the members of a union or an enum, or
   among the scalars and built-in containers that `Any` allows.
 - A value has at most `MAX_DEPTH` levels.
@@ -40,7 +40,6 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
-from decimal import Decimal
 from enum import Enum, Flag
 from functools import reduce
 from types import NoneType
@@ -65,6 +64,8 @@ MAX_DEPTH: Final = 100
 #: The range of MessagePack's integers. Other integers are stored as an extension.
 MIN_INT: Final = -(1 << 63)
 MAX_INT: Final = (1 << 64) - 1
+#: The extensions whose values `ArgumentBudget.check_scalar` checks.
+_BUDGETED: Final = {Extension.DECIMAL.value, Extension.DATETIME.value, Extension.TIME.value}
 _PAIRS: Final = Ext(Extension.PAIRS.value, b"")
 #: The limits in a hint that `LimitedForm` checks, by the name of their attribute.
 _CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
@@ -299,8 +300,8 @@ class ExtensionForm(Form):
             value = self._unpack(bytes(plain.data))
         except (ValueError, ArithmeticError, LookupError, OSError, struct.error) as error:
             raise Mismatch(f"invalid {self.label}: {error!s:.200}") from None
-        if type(value) is Decimal and (budget := BUDGET.get()):
-            budget.check_decimal(value)
+        if self._code in _BUDGETED and (budget := BUDGET.get()):
+            budget.check_scalar(value)
         return value
 
 
@@ -351,12 +352,13 @@ class EnumForm(Form):
         self.label, self.types, self.tag = enum.__name__, (enum,), tag
         self._enum = enum
         self._members = {n.encode(): members[n] for n in sorted(members.keys() - _sums(members))}
-        self._plain = {m.name: Ext(Extension.MEMBER.value, n) for n, m in self._members.items()}
+        # The key is the identity, because `_missing_` can create an object with a member's name.
+        self._plain = {id(m): Ext(Extension.MEMBER.value, n) for n, m in self._members.items()}
 
     def write(self, value: Any, depth: int) -> Any:
         if type(value) is not self._enum:
             raise self.wrong(value)
-        if (plain := self._plain.get(value._name_)) is not None:
+        if (plain := self._plain.get(id(value))) is not None:
             return plain
         if isinstance(value, Flag):
             flags: dict[bytes, Any] = self._members
@@ -515,6 +517,9 @@ class DictForm(_Container):
     def write(self, value: Any, depth: int) -> Any:
         if type(value) is not self._container:
             raise self.wrong(value)
+        if self._container is not dict and vars(value):
+            problem = f"an attribute of this {self.label} cannot be stored: use a dataclass"
+            raise Mismatch(problem).inside(f".{min(vars(value))}")
         try:
             keys = _write_all(self._parts[0], value, depth)
         except Mismatch as error:

@@ -29,6 +29,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextvars import ContextVar
+from datetime import datetime, time
 from decimal import Decimal
 from itertools import groupby
 from typing import Any, Final
@@ -37,6 +38,7 @@ from msgspec import msgpack
 
 from raftify.messagepack import measure
 from raftify.objects.values.forms.scalars import Extension
+from raftify.objects.values.forms.zones import StoredZone
 
 #: Arguments up to this size cannot cause much work, so their bytes are not scanned. They need a
 #: budget only if they can contain a `Decimal`.
@@ -52,6 +54,9 @@ MAX_KEYS: Final = 10_000
 MAX_NUMBER_BYTES: Final = 2048
 MAX_EXPONENT: Final = 5000
 
+#: A time counts as this many values if the system lacks its zone, because each one searches the
+#: disk for it.
+_MISSING_ZONE_VALUES: Final = 50
 _NUMBERS: Final = (Extension.LARGE_INT.value, Extension.DECIMAL.value)
 
 
@@ -100,9 +105,12 @@ class ArgumentBudget:
                 "or bytes, and few with equal hashes: use a list"
             )
 
-    def check_decimal(self, value: Decimal) -> None:
-        if abs(value.adjusted()) > MAX_EXPONENT:
-            raise OverBudget(f"the exponent of a Decimal can be at most {MAX_EXPONENT:,}")
+    def check_scalar(self, value: Decimal | datetime | time) -> None:
+        if isinstance(value, Decimal):
+            if abs(value.adjusted()) > MAX_EXPONENT:
+                raise OverBudget(f"the exponent of a Decimal can be at most {MAX_EXPONENT:,}")
+        elif type(value.tzinfo) is StoredZone:
+            self.spend_values(_MISSING_ZONE_VALUES)
 
     def check_bytes(self, data: bytes) -> None:
         """Count the values in valid MessagePack data, and check its maps before they are built."""

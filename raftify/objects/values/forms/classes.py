@@ -26,7 +26,8 @@ Invariants:
 - An attribute that is not a field would be lost, so encoding its instance raises Mismatch. The
   value of a `cached_property` is the exception. For the same reason, `check_constant` refuses a
   mutable class attribute of a record's class with ConfigError.
-- The order of the fields in the class has no effect on the bytes of a record.
+- The order of the fields in the class has no effect on the bytes of a record. A typed dict is a
+  dict, so it keeps the order of its keys.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from enum import Enum
 from functools import cached_property
 from inspect import get_annotations
 from logging import Logger
-from types import MappingProxyType
+from types import MappingProxyType, MemberDescriptorType
 from typing import Any, Final
 
 from msgspec.msgpack import Ext
@@ -108,9 +109,9 @@ class Attribute:
 
 
 class FieldsForm(Form):
-    """The form of a typed dict, or of the arguments of a call.
+    """The form of the arguments of a call.
 
-    A subclass supports another kind of class with `take_apart`, `build` and `validate`.
+    A subclass supports a kind of class with `take_apart`, `build` and `validate`.
     """
 
     kind = "class"
@@ -202,7 +203,7 @@ class FieldsForm(Form):
         for name in sorted(map(str, values.keys() - self._names)):
             is_cache = isinstance(getattr(self.owner, name, None), cached_property)
             if not is_cache and name != "__orig_class__":
-                problem = f"{self.label} has no such field, so the value would be lost"
+                problem = f"{self.label} has no such field, so it cannot be stored: declare it"
                 raise Mismatch(problem).inside(f".{name}")
 
     def read(self, plain: Any, depth: int) -> Any:
@@ -278,6 +279,23 @@ class FieldsForm(Form):
         )
 
 
+class TypedDictForm(FieldsForm):
+    """A typed dict. Its map has the order of the value's keys, which iteration and JSON show."""
+
+    def define(self, attributes: list[Attribute]) -> None:
+        super().define(attributes)
+        self._stored_names = {a.name: a.stored_name for a in attributes}
+        self._python_names = {a.stored_name: a.name for a in attributes}
+
+    def write(self, value: Any, depth: int) -> Any:
+        plain = super().write(value, depth)
+        return {name: plain[name] for name in map(self._stored_names.__getitem__, value)}
+
+    def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        names = [self._python_names[key] for key in plain if key in self._python_names]
+        return {name: values[name] for name in names}
+
+
 class NamedTupleForm(FieldsForm):
     def __init__(self, owner: Any, purpose: Purpose) -> None:
         super().__init__(owner, purpose)
@@ -288,7 +306,8 @@ class NamedTupleForm(FieldsForm):
         self.is_immutable = self._has_immutable_fields
 
     def take_apart(self, value: Any) -> dict[str, Any]:
-        return dict(zip(value._fields, value, strict=True))
+        # An instance of a subclass can have attributes, which `write` refuses.
+        return dict(zip(value._fields, value, strict=True), **getattr(value, "__dict__", {}))
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         return tuple.__new__(self.owner, values.values())
@@ -311,6 +330,8 @@ class DataclassForm(FieldsForm):
 
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
+        #: The fields, and the other slots, whose values `write` refuses.
+        self._readable = [*self._by_name, *_slots_of(self.owner) - self._names]
         if self.purpose is Purpose.ARGUMENT:
             self._parameters = signature_of(self.owner).parameters.keys()
             # `validate` runs `__post_init__` by calling the constructor. That is impossible with an
@@ -322,7 +343,7 @@ class DataclassForm(FieldsForm):
         values: dict[str, Any] = getattr(value, "__dict__", {})
         if self._reads_attributes:
             values = values.copy()
-            for name in self._by_name:
+            for name in self._readable:
                 if (item := getattr(value, name, MISSING)) is not MISSING:
                     values[name] = item
         return values
@@ -374,7 +395,11 @@ class ModelForm(FieldsForm):
                 problem = "a private attribute is not stored: make it a field"
                 raise Mismatch(problem).inside(f".{names[0]}")
         values: dict[str, Any] = value.__dict__
-        return values | {EXTRA: value.__pydantic_extra__} if EXTRA in self._names else values
+        extra = value.__pydantic_extra__
+        if EXTRA in self._names:
+            return values | {EXTRA: extra}
+        # `model_validate(extra="allow")` gives extra values to any model, which `write` refuses.
+        return values | extra if extra else values
 
     def write(self, value: Any, depth: int) -> Any:
         plain = super().write(value, depth)
@@ -438,6 +463,16 @@ class ModelForm(FieldsForm):
             raise ValueError(f"the extra value {min(repeated)} has the name of a field")
         given = {name: fields[name] for name in names - {EXTRA}} | extra
         _run_pydantic(self.owner, values["root"] if self.owner.__pydantic_root_model__ else given)
+
+
+def _slots_of(owner: type) -> set[str]:
+    """Return the names of the attributes that the instances of `owner` keep in slots."""
+    return {
+        name
+        for base in owner.__mro__
+        for name, attribute in vars(base).items()
+        if type(attribute) is MemberDescriptorType
+    }
 
 
 def _run_pydantic(owner: Any, values: object) -> None:

@@ -252,7 +252,7 @@ class FormBuilder:
         elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
             form = classes.NamedTupleForm(kind, self.purpose)
         elif hasattr(kind, "__required_keys__"):
-            form = FieldsForm(kind, self.purpose)
+            form = classes.TypedDictForm(kind, self.purpose)
         elif any(_is_from(b, "pydantic") and b.__name__ == "BaseModel" for b in kind.__mro__):
             raise ConfigError(
                 f"{place} has {kind.__name__}, a model of pydantic 1 or of `pydantic.v1`, and "
@@ -263,7 +263,7 @@ class FormBuilder:
         self._known.append(((kind, arguments), form))
         outer, self._open = (self._owner, self._open), []
         # pydantic validates a typed dict as a part of the model that contains it.
-        self._owner = self._owner if type(form) is FieldsForm else kind
+        self._owner = self._owner if type(form) is classes.TypedDictForm else kind
         self.define(form, _declarations(kind, _type_arguments(kind, arguments), place), place)
         self._owner, self._open = outer
         # Search the schema and not the fields, because it also has the hint of the extra values.

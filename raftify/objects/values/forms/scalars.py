@@ -4,23 +4,22 @@ Such a value is stored as a MessagePack extension: a code and some bytes. `Exten
 also those that `basic.py` uses for enums, unions and containers. A `Conversion` packs the values of
 one class into these bytes, without a loss. `CONVERSIONS` has those of `Decimal`, `UUID`, `date`,
 `time`, `datetime`, `timedelta` and `bytearray`. For example, a `datetime` keeps its local time, its
-`fold` and its zone, so it returns with `ZoneInfo("Europe/Berlin")`, and not only with the same
-offset. A zone of an unknown class cannot be stored, and raises ValueError. `basic.py` checks the
-types of the values, and calls the conversions.
+`fold` and its zone (`zones.py`), and a `Decimal` keeps its exponent. A conversion raises ValueError
+for a value that would not return exactly. `basic.py` checks the types of the values, and calls the
+conversions.
 """
 
 from __future__ import annotations
 
-import re
-import sys
 from collections.abc import Callable
-from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import IntEnum
 from struct import Struct
 from typing import Any, Final, NamedTuple
 from uuid import UUID
-from zoneinfo import ZoneInfo
+
+from raftify.objects.values.forms.zones import pack_zone, unpack_zone
 
 
 class Extension(IntEnum):
@@ -58,56 +57,6 @@ class Conversion(NamedTuple):
 _DAY: Final = Struct(">HBB")
 _CLOCK: Final = Struct(">BBBIB")
 _DURATION: Final = Struct(">iII")
-_OFFSET: Final = Struct(">q")
-_MICROSECOND: Final = timedelta(microseconds=1)
-#: The valid names of time zones. The name can come from a caller, and `ZoneInfo` turns it into a
-#: path or into the name of a module of `tzdata`. So names such as "__init__" are refused.
-_ZONE_KEY: Final = re.compile(r"(?!.*__)[\w+-]{1,40}(/[\w+-]{1,40}){0,3}", re.ASCII)
-
-
-def _pydantic_zone() -> Any:
-    """Return the class of the offsets that pydantic parses, if the program has imported it."""
-    return getattr(sys.modules.get("pydantic_core"), "TzInfo", None)
-
-
-def _pack_zone(zone: tzinfo | None) -> bytes:
-    """Return the bytes of a time zone, or raise ValueError for an unknown class.
-
-    The first byte is the kind: "u" for UTC, "z" for `ZoneInfo`, "o" for a fixed offset, and "p" for
-    an offset of pydantic. No zone gives no bytes.
-    """
-    if zone is None:
-        return b""
-    if zone is UTC:
-        return b"u"
-    if type(zone) is ZoneInfo and _ZONE_KEY.fullmatch(zone.key or ""):
-        return b"z" + zone.key.encode()
-    if type(zone) is timezone:
-        offset, name = zone.utcoffset(None), zone.tzname(None)
-        has_name = name != timezone(offset).tzname(None)
-        return b"o" + _OFFSET.pack(offset // _MICROSECOND) + (name.encode() if has_name else b"")
-    if type(zone) is _pydantic_zone():
-        return b"p" + _OFFSET.pack((zone.utcoffset(None) or timedelta()) // _MICROSECOND)
-    raise ValueError(f"the time zone {zone!r:.60} cannot be stored: use ZoneInfo or timezone")
-
-
-def _unpack_zone(data: bytes) -> tzinfo | None:
-    if not data:
-        return None
-    if data == b"u":
-        return UTC
-    if data[:1] == b"z" and _ZONE_KEY.fullmatch(key := data[1:].decode()):
-        return ZoneInfo(key)
-    if data[:1] not in b"op":
-        raise ValueError("the time zone is invalid")
-    offset = _OFFSET.unpack(data[1:9])[0] * _MICROSECOND
-    if data[:1] == b"p":
-        try:
-            zone: tzinfo = _pydantic_zone()(offset.total_seconds())
-        except TypeError:  # this program has no pydantic, or an old one
-            return timezone(offset)
-        return zone
-    return timezone(offset, data[9:].decode()) if data[9:] else timezone(offset)
 
 
 def _pack_date(value: date) -> bytes:
@@ -116,16 +65,27 @@ def _pack_date(value: date) -> bytes:
 
 def _pack_time(value: time | datetime) -> bytes:
     clock = _CLOCK.pack(value.hour, value.minute, value.second, value.microsecond, value.fold)
-    return clock + _pack_zone(value.tzinfo)
+    return clock + pack_zone(value)
 
 
 def _unpack_time(data: bytes) -> time:
     hour, minute, second, microsecond, fold = _CLOCK.unpack_from(data)
-    return time(hour, minute, second, microsecond, _unpack_zone(data[_CLOCK.size :]), fold=fold)
+    zone = unpack_zone(data[_CLOCK.size :], None)
+    return time(hour, minute, second, microsecond, zone, fold=fold)
 
 
 def _unpack_datetime(data: bytes) -> datetime:
-    return datetime.combine(date(*_DAY.unpack_from(data)), _unpack_time(data[_DAY.size :]))
+    day = date(*_DAY.unpack_from(data))
+    hour, minute, second, microsecond, fold = _CLOCK.unpack_from(data, _DAY.size)
+    clock = time(hour, minute, second, microsecond, fold=fold)
+    local = datetime.combine(day, clock)
+    zone = unpack_zone(data[_DAY.size + _CLOCK.size :], local)
+    return local if zone is None else datetime.combine(day, clock, zone)
+
+
+def _pack_decimal(value: Decimal) -> bytes:
+    # `capitals` of the decimal context selects the letter, but it must not change the bytes.
+    return str(value).replace("e", "E").encode()
 
 
 def real_class(kind: type) -> type:
@@ -141,13 +101,27 @@ def pack_large_int(value: int) -> bytes:
     return value.to_bytes(value.bit_length() // 8 + 1, signed=True)
 
 
-def text_conversion(kind: Callable[[str], object], code: Extension = Extension.TEXT) -> Conversion:
+def text_conversion(kind: Callable[[str], object]) -> Conversion:
     """Return the conversion for a class that is created from its `str`."""
-    return Conversion(code, lambda value: str(value).encode(), lambda data: kind(data.decode()))
+
+    def pack(value: object) -> bytes:
+        # The class can normalize its text. For example, a URL gets a "/" if its path is empty.
+        text = str(value)
+        try:
+            returned = kind(text)
+        except ValueError:
+            returned = None
+        if returned != value or str(returned) != text:
+            # The message omits the text, because a URL can contain a password.
+            name = type(value).__name__
+            raise ValueError(f"this {name} would not return unchanged from its text: use `str`")
+        return text.encode()
+
+    return Conversion(Extension.TEXT, pack, lambda data: kind(data.decode()))
 
 
 CONVERSIONS: Final[dict[type, Conversion]] = {
-    Decimal: text_conversion(Decimal, Extension.DECIMAL),
+    Decimal: Conversion(Extension.DECIMAL, _pack_decimal, lambda data: Decimal(data.decode())),
     UUID: Conversion(Extension.UUID, lambda value: value.bytes, lambda data: UUID(bytes=data)),
     real_class(date): Conversion(Extension.DATE, _pack_date, lambda data: date(*_DAY.unpack(data))),
     time: Conversion(Extension.TIME, _pack_time, _unpack_time),
