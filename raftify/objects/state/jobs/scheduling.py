@@ -21,6 +21,7 @@ Invariants:
 - After an effect has begun, a command can delete its job only with `cancel(force=True)`.
 - A new job never deletes a job whose effect has begun, or a dead letter, which is a job that has
   failed finally. If it takes their name, they stay under `REPLACED_PREFIX` and their key.
+- Until `finish`, all changes are entries of dicts, which a failed inner command restores.
 - The arguments are encoded when the job is scheduled, so later changes of them have no effect.
 """
 
@@ -132,7 +133,8 @@ class Scheduled:
 
     def __init__(self, owner: JobChanges, job: JobRecord) -> None:
         self._owner = owner
-        self._job = owner.jobs[job.name] = job
+        self._job = job
+        owner.put(job.name, job)
 
     def named(self, name: str) -> Self:
         """Give the job a name for `context().cancel`. It replaces an earlier job with this name.
@@ -152,12 +154,14 @@ class Scheduled:
 
     def _change(self, **values: object) -> None:
         """Replace fields of the pending job. Raise ConfigError if it is no longer pending."""
-        jobs, old = self._owner.jobs, self._job
-        if jobs.get(old.name) is not old:
+        owner, old = self._owner, self._job
+        if owner.jobs.get(old.name) is not old:
             raise ConfigError("this job was replaced or cancelled, or its command has ended")
-        del jobs[old.name]
+        owner.save_item(owner.jobs, old.name)
+        del owner.jobs[old.name]
+        owner.save_item(vars(self), "_job")
         self._job = structs.replace(old, **values)
-        jobs[self._job.name] = self._job
+        owner.put(self._job.name, self._job)
 
 
 class ScheduledEffect(Scheduled, Generic[R]):
@@ -197,6 +201,7 @@ class JobChanges:
 
     Args:
         method_of: returns the method of the State class for a function, or None.
+        save_item: is called before an entry of a dict changes; see `Scope.save_item`.
 
     Attributes:
         jobs: the pending jobs by name. None means that the name was cancelled.
@@ -207,12 +212,21 @@ class JobChanges:
         stored: Jobs,
         method_of: Callable[[object], Method | None],
         origin: JobOrigin,
+        save_item: Callable[[dict[Any, Any], object], None],
     ) -> None:
         self.jobs: dict[str, JobRecord | None] = {}
+        self.save_item = save_item
+        #: The stored jobs that `cancel` has deleted, by name. `finish` deletes their records.
+        self._cancelled: dict[str, JobRecord] = {}
         self._stored = stored
         self._method_of = method_of
         self._origin = origin
         self._count = 0
+
+    def put(self, name: str, job: JobRecord | None) -> None:
+        """Set the pending job with this name."""
+        self.save_item(self.jobs, name)
+        self.jobs[name] = job
 
     def command_of(self, function: object) -> Method:
         """Return the command for `Shop.expire` or `self.expire`, or raise ConfigError."""
@@ -244,17 +258,19 @@ class JobChanges:
         name = check_job_name(name)
         if name in self.jobs:
             job = self.jobs[name]
-        else:
-            job = self._stored.get(name)
-            if job is not None and job.has_begun and not force:
+        elif (job := self._stored.get(name)) is not None:
+            if job.has_begun and not force:
                 return False
-            self._stored.replace(job, None)
-        self.jobs[name] = None
+            self.save_item(self._cancelled, name)
+            self._cancelled[name] = job
+        self.put(name, None)
         return job is not None
 
     def finish(self) -> Jobs:
         """Write the pending jobs, and return the `Jobs` that has the changes of the records."""
         stored = self._stored
+        while self._cancelled:
+            stored.replace(self._cancelled.popitem()[1], None)
         while self.jobs:
             name, job = self.jobs.popitem()
             # The key of a new job is unique, so no stored job has it as its name.
