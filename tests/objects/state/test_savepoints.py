@@ -237,6 +237,19 @@ def test_running_loops_continue(store: Store) -> None:
     assert store.call(outer) == [1, 2, 3, 0, 1, 2, 3]
 
 
+def test_a_running_scan_visits_the_restored_keys(store: Store) -> None:
+    def outer(shop: Shop) -> list[int]:
+        shop.numbers[4] = 4
+        shop.numbers[5] = 5
+        keys = iter(shop.numbers)
+        seen = [next(keys)]
+        shop.fail("del s.numbers[5]; s.numbers[5] = 0")
+        shop.fail("del s.numbers[4]; list(s.numbers); next(v)", keys)  # it consumes the key 1
+        return [*seen, *keys]
+
+    assert store.call(outer) == [0, 2, 3, 4, 5]
+
+
 @pytest.mark.parametrize("kind", [KeyboardInterrupt, SystemExit, GeneratorExit])
 def test_each_exception_undoes_the_changes(store: Store, kind: type[BaseException]) -> None:
     def steps(shop: Shop) -> Iterator[None]:
