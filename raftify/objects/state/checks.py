@@ -13,6 +13,10 @@ stored. So the transaction fails in these cases:
 - **A command changes a class attribute**, such as a `ClassVar` list. Only the process that runs
   the command would have the change. Only the test tools look for this, because it costs time for
   each attribute (`ClassAttributes`).
+- **A command has an external effect**: it uses the network, starts a program or changes a file. A
+  failover, or the time limit of another command in its batch, would repeat that. Only the test
+  tools look for this (`refusing_io`). They need an audit hook, which a process can never remove,
+  and which slows other code down. So a node installs none.
 
 Invariants:
 
@@ -23,12 +27,17 @@ Invariants:
 from __future__ import annotations
 
 import dataclasses
+import functools
 import operator
+import os
 import sys
+import threading
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import count, islice
-from typing import Any, Final, NamedTuple
+from types import FrameType
+from typing import Any, Final, NamedTuple, NoReturn
 
 from raftify.objects.values.limits import LimitedRecord, new_violation
 from raftify.objects.values.shape import Field
@@ -44,6 +53,37 @@ _OBJECT_BYTES: Final = 512
 
 #: The classes of these packages are bases of the user's classes. Their attributes are not compared.
 _LIBRARIES: Final = ("abc", "builtins", "pydantic", "typing")
+
+#: The audit events of Python that have an external effect, each with its description. A call such
+#: as `socket.send` has no event, so the clients for HTTP and mail are listed, too.
+_IO_EVENTS: Final = {
+    **dict.fromkeys(
+        ("socket.connect", "socket.sendto", "socket.sendmsg", "http.client.send", "smtplib.send"),
+        "uses the network",
+    ),
+    **dict.fromkeys(
+        ("subprocess.Popen", "os.system", "os.exec", "os.fork", "os.posix_spawn", "os.spawn"),
+        "starts a process",
+    ),
+    **dict.fromkeys(
+        ("open", "os.remove", "os.rename", "os.mkdir", "os.rmdir", "os.truncate", "os.symlink"),
+        "changes a file",
+    ),
+}
+#: The I/O of these packages can be repeated without harm: logs, imports, temporary files, facts
+#: about the machine, and debuggers.
+_HARMLESS_PACKAGES: Final = frozenset({
+    "logging", "loguru", "structlog", "sentry_sdk", "opentelemetry", "importlib", "tempfile",
+    "platform", "uuid", "bdb", "pdb", "debugpy", "_pydevd_bundle", "coverage",
+})  # fmt: skip
+
+
+class _Guard(threading.local):
+    #: Fails the command that runs on this thread. It is set only in `refusing_io`.
+    fail: Callable[[str], NoReturn] | None = None
+
+
+_GUARD: Final = _Guard()
 
 
 class Record(NamedTuple):
@@ -223,3 +263,51 @@ class _Content:
         return self._details == other._details and all(
             map(operator.is_, self._objects, other._objects)
         )
+
+
+@contextmanager
+def refusing_io(fail: Callable[[str], NoReturn]) -> Iterator[None]:
+    """Call `fail` with a reason instead of each external effect of the code in the block.
+
+    Other threads are not affected.
+    """
+    _install_audit_hook()
+    outer = _GUARD.fail
+    _GUARD.fail = fail
+    try:
+        yield
+    finally:
+        _GUARD.fail = outer
+
+
+@functools.cache
+def _install_audit_hook() -> None:
+    sys.addaudithook(_audit)
+
+
+def _audit(event: str, args: tuple[Any, ...]) -> None:
+    if event not in _IO_EVENTS or (fail := _GUARD.fail) is None:
+        return
+    if event == "open":
+        path, _, flags = args
+        # A number is a file that is open already, such as the standard output.
+        if not flags & (os.O_WRONLY | os.O_RDWR) or isinstance(path, int) or path == os.devnull:
+            return
+    if not _is_harmless(sys._getframe(1)):
+        fail(
+            f"it {_IO_EVENTS[event]} ({event}), but a command can run again or be undone. Move "
+            "this code into a function with @effect, and use `context().schedule`. Or run it "
+            "before the call, and pass its result as an argument"
+        )
+
+
+def _is_harmless(frame: FrameType | None) -> bool:
+    """Return True if one of `_HARMLESS_PACKAGES` is between `frame` and the command."""
+    while frame is not None:
+        module = str(frame.f_globals.get("__name__"))
+        if module.partition(".")[0] in _HARMLESS_PACKAGES:
+            return True
+        if module == f"{__package__}.transaction":
+            break
+        frame = frame.f_back
+    return False

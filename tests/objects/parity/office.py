@@ -6,9 +6,11 @@ import contextvars
 import decimal
 import logging
 import sys
+import time
 from dataclasses import dataclass, field
 from datetime import timedelta
 from decimal import Decimal
+from threading import current_thread, main_thread
 from typing import Any
 
 from raftify import State, Table, command, context, effect, query
@@ -105,6 +107,19 @@ with decimal.localcontext(rounding=decimal.ROUND_HALF_UP):
         def look(self, action: str) -> Any:
             """Run the method `action` as a query."""
             return getattr(self, action)()
+
+        @command(time_limit=0.05)
+        def compute(self) -> None:
+            self.count += 1
+            self.compute_in_a_query()
+
+        @query(time_limit=0.05)
+        def compute_in_a_query(self) -> None:
+            """Compute until the interruption. A plain instance has none, so end there."""
+            is_plain = "pytest" in sys.modules and current_thread() is main_thread()
+            end = time.thread_time() + (0.06 if is_plain else 60)
+            while time.thread_time() < end:
+                pass
 
         # -- actions ----------------------------------------------------------------------------
 
