@@ -33,6 +33,7 @@ import argparse
 import dis
 import gc
 import inspect
+import marshal
 import random
 import re
 import site
@@ -67,6 +68,8 @@ from raftify.objects.state.jobs.effects import EffectFunction
 _PLAIN: Final = (
     type(None), str, bytes, Number, date, time, timedelta, timezone, ZoneInfo, PurePath, UUID, range
 )  # fmt: skip
+#: A large table mostly has values of exactly these classes, so they take a short path.
+_SIMPLE: Final = frozenset({type(None), bool, int, float, str, bytes})
 _COLLECTIONS: Final = (list, tuple, set, frozenset, deque)
 #: The levels of nested data that are compared. The limit also ends a cycle.
 _MAX_DEPTH: Final = 8
@@ -76,6 +79,8 @@ _CHANGING_METHODS: Final = frozenset({
     "popitem", "popleft", "remove", "setdefault", "update",
 })  # fmt: skip
 _CHANGING_INSTRUCTIONS: Final = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_ATTR")
+#: This format of `marshal` has the same bytes for equal values. Later ones mark shared objects.
+_MARSHAL_VERSION: Final = 2
 _MISSING: Final = object()
 
 
@@ -213,7 +218,9 @@ class _Search:
 
     def _visit(self, value: Any, depth: int = 0) -> None:
         """Remember the program's functions and classes in `value`."""
-        if id(value) in self._seen or _is_a(value, (*_PLAIN, ModuleType, EffectFunction)):
+        if _is_simple(value) or id(value) in self._seen:
+            return
+        if _is_a(value, (*_PLAIN, ModuleType, EffectFunction)):
             return
         self._seen[id(value)] = value
         if _is_a(value, type):
@@ -301,6 +308,8 @@ class _Search:
 
     def _digest(self, value: Any, depth: int) -> bytes:
         """Return a hash that is equal in two processes if `value` is equal."""
+        if _is_simple(value):
+            return sha256(marshal.dumps(value, _MARSHAL_VERSION)).digest()
         key = id(value), depth
         if key not in self._digests:
             parts = self._parts_of(value) if depth < _MAX_DEPTH else None
@@ -319,8 +328,6 @@ class _Search:
         """Return a text for a value without parts."""
         if _is_a(value, Enum):
             return str(value.name)
-        if _is_a(value, int):
-            return hex(value)  # `repr` refuses a number with more than 4,300 digits
         if _is_a(value, _PLAIN):
             # The time zone of a datetime can show its address.
             return re.sub(r" at 0x[0-9a-f]+>", ">", repr(value))
@@ -333,6 +340,13 @@ class _Search:
 def _is_a(value: object, kinds: type | tuple[type, ...]) -> bool:
     """Like `isinstance`, but without `value.__class__`, which makes a lazy proxy load itself."""
     return issubclass(type(value), kinds)
+
+
+def _is_simple(value: object) -> bool:
+    """Return True for a value of `_SIMPLE`, or for a pair of them, such as an item of a dict."""
+    if type(value) is tuple and len(value) == 2:
+        return _SIMPLE.issuperset(map(type, value))
+    return type(value) in _SIMPLE
 
 
 def _is_record(value: object) -> bool:
