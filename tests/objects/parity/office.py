@@ -7,11 +7,15 @@ import decimal
 import logging
 import sys
 import time
+from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, field
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from threading import current_thread, main_thread
-from typing import Any
+from typing import Annotated, Any
+
+from pydantic import Field
 
 from raftify import State, Table, command, context, effect, query
 
@@ -63,12 +67,15 @@ with decimal.localcontext(rounding=decimal.ROUND_HALF_UP):
 
     class Office(State):
         accounts: Table[str, Account]
+        events: Table[datetime, int]
+        stock: Annotated[int, Field(ge=0)] = 0
         count: int = 0
         log: list[str] = []  # noqa: RUF012 - a field
 
         @command
         def reset(self) -> None:
             self.accounts.clear()
+            self.events.clear()
             self.count = 0
             self.log = []
 
@@ -178,3 +185,52 @@ with decimal.localcontext(rounding=decimal.ROUND_HALF_UP):
 
         def call_command(self) -> int:
             return self.add("ann")
+
+        def add_rows(self) -> int:
+            held = self.accounts["ann"]
+            for name, amount in (("ann", -7), ("bob", -1), ("ann", 2)):
+                with suppress(Overdrawn):
+                    self.add(name, amount)
+            return held.balance
+
+        def clear_and_raise(self) -> None:
+            self.accounts.clear()
+            raise Refused
+
+        def catch_after_clear(self) -> None:
+            with suppress(Refused):
+                self.do("clear_and_raise")
+
+        def assign(self) -> None:
+            with suppress(Exception):
+                self.count += 1
+
+        def delete(self) -> None:
+            del self.accounts["ann"]
+
+        def change_in_place(self) -> None:
+            self.accounts["ann"].notes.append("seen")
+
+        def share(self) -> None:
+            self.accounts["bob"] = self.accounts["ann"]
+
+        def share_a_part(self) -> None:
+            self.log = self.accounts["ann"].notes
+
+        def copy(self) -> None:
+            self.accounts["bob"] = deepcopy(self.accounts["ann"])
+
+        def break_a_limit(self) -> None:
+            self.stock -= 1
+
+        def store_aware_key(self) -> None:
+            self.events[datetime(2030, 1, 1, tzinfo=UTC)] = 1
+
+        def store_naive_key(self) -> None:
+            self.events[datetime.fromisoformat("2030-01-01")] = 1
+
+        def delete_before_naive_bound(self) -> None:
+            self.events.delete_range(stop=datetime.fromisoformat("2031-01-01"))
+
+        def count_events(self) -> int:
+            return len(self.events)
