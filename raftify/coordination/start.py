@@ -22,6 +22,7 @@ from raftify.coordination.member import EmbeddedMember, run_member
 from raftify.coordination.primitives.cluster import Cluster
 from raftify.coordination.primitives.remote_events import RemoteEvents
 from raftify.coordination.store.callers import MemberCaller, StoreCaller
+from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.watches import WatchHub
 from raftify.errors.arguments import user_path
 from raftify.raft.client import RaftServiceClient, create_client
@@ -75,8 +76,9 @@ class RemoteBackend:
 
     Attributes:
         client: the client for the next block. It connects at its first call.
-        parts: the caller and the watches that use `client`. A block takes both attributes away, and
-            the following block creates new ones.
+        addresses: those that the program has given.
+        parts: the caller and the watches that use `client`. A block takes them and `client` away,
+            and the following block creates new ones.
     """
 
     def __init__(self, new_client: Callable[[], RaftServiceClient], config: Config) -> None:
@@ -86,6 +88,8 @@ class RemoteBackend:
 
     def _create(self) -> None:
         self.client = self._new_client()
+        self.client.require_program(CoordinationMachine.program_names)
+        self.addresses = self.client.addresses()
         self.parts = StoreCaller(self.client), RemoteEvents(self.client, self._config)
 
     @asynccontextmanager

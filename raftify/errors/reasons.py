@@ -26,6 +26,8 @@ class ErrorReason(StrEnum):
     CHANGE_INTERRUPTED = "change interrupted"
     #: The node runs the coordination service, and the request is for another state machine.
     COORDINATION_SERVICE = "coordination service"
+    #: PeerRejected: the node runs another program than the client requires.
+    OTHER_PROGRAM = "other program"
     #: PeerUnreachable: the server accepted the connection, and closed it during the TLS handshake.
     CLOSED_IN_TLS_HANDSHAKE = "closed in TLS handshake"
 

@@ -23,6 +23,7 @@ class Client(StateCaller[S]):
             await client.call(Bank.transfer, "ann", "bob", 5)
 
     It connects at the first call, and follows the leader. Use it in one event loop at a time.
+    The members must run `state`, a subclass or a base class. Otherwise calls raise PeerRejected.
 
     Args:
         cluster: `host:port` of one or more members.

@@ -26,5 +26,7 @@ ACCEPT_PREFIX: Final = b"\xc1accept"
 #: Begins the query or an administrator's request for a page of records, and its response. A
 #: `PageRequest` or a `RecordPage` follows.
 PAGE_PREFIX: Final = b"\xc1records"
+#: A complete query with an empty response. It waits until the member can answer queries.
+EMPTY_QUERY: Final = b"\xc1empty"
 #: The complete query for `ChangeHistory.position`.
 POSITION_QUERY: Final = b"\xc1position"

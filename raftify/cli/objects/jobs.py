@@ -182,7 +182,7 @@ async def operate(arguments: argparse.Namespace) -> None:
         # Each page begins after the last name of the previous page. So a job that fails again at
         # once is not retried forever.
         count = 0
-        async for jobs in _pages(query_pages(client, stale=False)):
+        async for jobs in _pages(query_pages(client)):
             dead = [job.name for job in jobs if job.state is JobState.DEAD]
             # All requests of the page end before an error closes the client.
             for error in await asyncio.gather(*map(change, dead), return_exceptions=True):

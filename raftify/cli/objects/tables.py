@@ -25,7 +25,7 @@ from typing import TypeAlias
 from msgspec.structs import replace
 
 from raftify.cli.objects.rebuild import rebuilt_records
-from raftify.cli.options import open_client
+from raftify.cli.options import client_config, open_client
 from raftify.cli.output import make_console, print_json, print_warning, rows_table
 from raftify.errors import (
     ConfigError,
@@ -49,6 +49,7 @@ from raftify.objects.values.display import parse_key, show_key, show_type, show_
 from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.shape import Shape
 from raftify.raft.client import RaftServiceClient
+from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 
 #: A function that returns the page for a request, from any source.
 ReadPage: TypeAlias = Callable[[PageRequest], Awaitable[RecordPage]]
@@ -81,8 +82,23 @@ async def open_source(arguments: argparse.Namespace) -> AsyncIterator[ReadPage]:
         return
     if arguments.until is not None:
         raise ConfigError("--until needs a data directory or a backup")
-    async with open_client(arguments) as client:
-        yield query_pages(client, stale=arguments.stale)
+    if not arguments.stale:
+        async with open_client(arguments) as client:
+            yield query_pages(client)
+        return
+    # A client would ask another member after a failure, but the operator examines this one.
+    config = client_config(arguments)
+    node = GrpcRemoteNode(arguments.addresses[0], config, cluster_id=arguments.cluster_id)
+
+    async def read_member(request: PageRequest) -> RecordPage:
+        with needs_state_class():
+            data = await node.query(request.encode(), timeout=arguments.timeout, stale=True)
+            return RecordPage.decode(data)
+
+    try:
+        yield read_member
+    finally:
+        await node.close()
 
 
 def is_source_a_path(arguments: argparse.Namespace) -> bool:
@@ -92,15 +108,15 @@ def is_source_a_path(arguments: argparse.Namespace) -> bool:
     return ":" not in source or Path(source).exists()
 
 
-def query_pages(client: RaftServiceClient, *, stale: bool) -> ReadPage:
-    """Return a function that reads pages from a cluster; with `stale`, without its leader."""
+def query_pages(client: RaftServiceClient) -> ReadPage:
+    """Return a function that reads pages from the leader of a cluster."""
 
     async def read(request: PageRequest) -> RecordPage:
         with needs_state_class():
-            page = RecordPage.decode(await client.query(request.encode(), stale=stale))
+            page = RecordPage.decode(await client.query(request.encode()))
             # Only an administrator's request returns the arguments of the jobs. The query comes
             # first, because the service of another program could take the request for a write.
-            if page.hides_arguments and page.records and not stale:
+            if page.hides_arguments and page.records:
                 with suppress(PermissionDenied):
                     return RecordPage.decode(await client.request(request.encode()))
             return page

@@ -64,6 +64,7 @@ class CoordinationMachine(StreamingStateMachine):
     """
 
     name_in_errors = "the coordination service"
+    program_names = ("coordination service",)
 
     def __init__(self) -> None:
         self.state = Coordination()

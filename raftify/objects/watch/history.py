@@ -34,7 +34,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from itertools import takewhile
 from operator import itemgetter
@@ -122,9 +122,13 @@ class ChangeHistory:
     """Keeps the recent transactions of a member, and serves its watches.
 
     The state machine's thread adds the entries. Use the public methods on the event loop.
+
+    Args:
+        check_class: raises an error if the records belong to another class than the member's.
     """
 
-    def __init__(self, raft: Raft[Replica]) -> None:
+    def __init__(self, raft: Raft[Replica], check_class: Callable[[], None]) -> None:
+        self._check_class = check_class
         self._raft = raft
         self._replica = raft.state_machine()
         self._loop = asyncio.get_running_loop()
@@ -197,6 +201,7 @@ class ChangeHistory:
         """
         while self._is_before_recovery(head := self._head) and not self._has_ended:
             await self._wait_for_change(head)
+        self._check_class()
         return msgpack.encode(WatchUpdate(head.revision, head.cluster_uid))
 
     def _is_before_recovery(self, head: Head) -> bool:
@@ -257,6 +262,7 @@ class ChangeHistory:
         """
         async with self._decode_lock:
             head, last, entries = self._read(after, request.cluster_uid)
+            self._check_class()
             decoded = [
                 transaction
                 for entry in entries

@@ -15,7 +15,8 @@ Errors are handled in three ways:
 - After ChangesLost or Overloaded, another member may have a longer history or fewer watches. So the
   client makes as many attempts in total as it has addresses, and 16 further ones if the first error
   was Overloaded. An attempt that fails with a temporary error now counts, too. If no attempt brings
-  an update, the client raises the first error.
+  an update, the client raises the first error. The same applies to ShapeMismatch, from a member
+  that runs another class.
 - Each other error ends the watch at once.
 """
 
@@ -36,8 +37,10 @@ from raftify.errors import (
     NodeStopped,
     Overloaded,
     RaftifyError,
+    ShapeMismatch,
     is_retryable,
 )
+from raftify.errors.reasons import ErrorReason
 from raftify.objects.watch.history import WatchRequest, WatchUpdate
 from raftify.raft.client import RaftServiceClient
 
@@ -75,9 +78,11 @@ async def follow_cluster(
                 )
                 backoff, errors = Backoff(random), []
                 yield update
-        except (ChangesLost, Overloaded) as error:
+        except (ChangesLost, Overloaded, ShapeMismatch) as error:
             errors.append(error)
         except RaftifyError as error:
+            if error.reason is ErrorReason.OTHER_PROGRAM:
+                raise
             if not (is_retryable(error) or isinstance(error, DeadlineExceeded | NodeStopped)):
                 raise
             if errors:

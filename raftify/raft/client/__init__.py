@@ -1,7 +1,8 @@
 """Access from a program that is not a member: `create_client` and `RaftServiceClient`.
 
-`endpoints.py` finds the leader, `leader_call.py` repeats a request, and `spread_reads.py` sends
-reads to other members. `Raft` uses `membership.py`, `session.py` and `payloads.py`, too.
+`endpoints.py` finds the leader, `leader_call.py` repeats a request, and `spread_reads.py` and
+`stale_reads.py` send reads to other members. `Raft` uses `membership.py`, `session.py` and
+`payloads.py`, too.
 """
 
 from raftify.raft.client.client import RaftServiceClient, create_client

@@ -6,8 +6,9 @@ calls differ in the node that they use:
 - Proposals, linearizable reads and changes of the membership go to the leader. They are repeated
   until their deadline after a temporary failure that had no effect. After an unknown outcome, a
   read is repeated, but a write raises OutcomeUnknown. `session` repeats writes safely.
-- `inspect`, `metrics`, `read_state`, `make_snapshot`, `initialize`, `send_message` and a stale
-  `query` go to the first address that the client was given. They are not repeated.
+- `inspect`, `metrics`, `read_state`, `make_snapshot`, `initialize` and `send_message` go to the
+  first address that the client was given. They are not repeated.
+- A stale `query` prefers that address, but can use any member (`stale_reads.py`).
 - `get_cluster_view`, `get_peers` and `stream` prefer the leader, but can use any member. After an
   error of a stream, the caller must open a new one, which then avoids that member.
 
@@ -40,6 +41,7 @@ from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
     NodeStopped,
+    NoLeader,
     OutcomeUnknown,
     Overloaded,
     PeerRejected,
@@ -57,6 +59,7 @@ from raftify.raft.client.payloads import message as checked_message
 from raftify.raft.client.payloads import only_results, payload, payloads
 from raftify.raft.client.session import Session
 from raftify.raft.client.spread_reads import SpreadReads
+from raftify.raft.client.stale_reads import StaleReads
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.config.protection import Secrets, with_arguments, with_environment
 from raftify.raft.peers import (
@@ -211,6 +214,7 @@ class RaftServiceClient(MembershipChanges):
         self._attempt_timeout = attempt_timeout
         self._random = source
         self._spread = SpreadReads(endpoints, source) if spread_reads else None
+        self._stale = StaleReads(endpoints, source)
         #: The addresses at which a stream has failed. New streams avoid them until all have failed.
         self._failed_streams: set[str] = set()
         #: The open streams, as an ordered set.
@@ -228,6 +232,20 @@ class RaftServiceClient(MembershipChanges):
     async def close(self) -> None:
         """Close all connections. Pending calls fail. A second call has no effect."""
         await self._endpoints.close()
+
+    def require_program(self, names: Sequence[str]) -> None:
+        """Use only nodes of one program. Call it before the first request.
+
+        Provisional: a minor release can change this method.
+
+        Another state machine could take a request for one of its own. So calls raise PeerRejected
+        if all addresses belong to other programs.
+
+        Args:
+            names: like `AbstractStateMachine.program_names`. The first name of the client must be
+                among those of the node, or the first name of the node among those of the client.
+        """
+        self._endpoints.program_names = tuple(text("name", n) for n in as_list("names", names))
 
     # -- proposals and reads ----------------------------------------------------------------
 
@@ -345,10 +363,13 @@ class RaftServiceClient(MembershipChanges):
 
     async def _stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
         endpoints, timeout = self._endpoints, self._attempt_timeout
-        endpoints.enter()
+        started = endpoints.enter()
         if endpoints.leader is None:
             # The search finds the client's cluster and its members.
             await endpoints.find_leader(PROBE_TIMEOUT)
+        if not endpoints.has_cluster():  # an address could belong to another program
+            answers = endpoints.describe_answers(started)
+            raise endpoints.rejection_by_all(started) or NoLeader(f"found no member: {answers}")
         counts = Counter(stream.address for stream in self._streams)
         addresses = [a for a in endpoints.addresses() if counts[a] < MAX_STREAMS_PER_MEMBER]
         if not addresses:
@@ -427,18 +448,16 @@ class RaftServiceClient(MembershipChanges):
         another member can respond. Cancelling the call does not interrupt the query.
 
         Args:
-            stale: let the node at the client's first address answer from its local state, which may
-                be old.
+            stale: let one member answer from its local state, which may be old. It is the first
+                one of the client's addresses that works and has data, or else another member.
 
         Raises:
             QueryFailed: the state machine has no `query`, or `query` raised an exception.
-            PeerUnreachable: with `stale`, that node is down, or waits for the repair of its state.
+            PeerUnreachable: with `stale`, no member with a usable state answered within `timeout`.
         """
         question = data if type(data) is bytes else payload(data, "a query")
         if stale is not False and check_bool("stale", stale):
-            return await self._on_node(
-                lambda node, remaining: node.query(question, timeout=remaining, stale=True), timeout
-            )
+            return await self._stale.query(question, checked_seconds(timeout, self._timeout))
         if self._spread is not None:
             seconds = checked_seconds(timeout, self._timeout)
             return await self._spread.query(question, seconds, self._query_leader)

@@ -31,6 +31,8 @@ Invariants:
   nodes of other clusters reject the call. It changes only to a *successor* that has a leader, if a
   search finds no member of its own cluster. A successor was recovered or restored from the client's
   cluster, or from a common ancestor and with a higher term.
+- A node of another program than `program_names` is rejected like a node of another cluster. So the
+  client never belongs to the cluster of such a node.
 - The connection to a silent leader is not closed because of its silence alone. Another leader must
   have a quorum.
 - The searches have at most two pending questions for each address, so they do not flood a node.
@@ -57,9 +59,10 @@ from raftify.errors import (
     RaftifyError,
     TransportError,
 )
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import group_addresses
 from raftify.raft.config import Config
-from raftify.raft.peers import Address, ClusterView, Membership
+from raftify.raft.peers import Address, ClusterView, Membership, program_mismatch
 from raftify.raft.transport.connection.channel import fork_hint
 from raftify.raft.transport.interface import Handshake, RemoteNode
 
@@ -119,6 +122,8 @@ class EndpointTracker:
         self, seeds: Sequence[str], config: Config, connect: Connect, cluster_id: str
     ) -> None:
         self.seeds = tuple(seeds)
+        #: See `RaftServiceClient.require_program`. Empty: any program.
+        self.program_names: tuple[str, ...] = ()
         #: The address of `leader`, or "".
         self.leader_address = ""
         #: The addresses whose latest answer was that they know no leader.
@@ -335,13 +340,22 @@ class EndpointTracker:
             ):
                 return None
             rejection = answer.error
-        return rejection and type(rejection)(self.describe_answers(since))
+        if rejection is None:
+            return None
+        return type(rejection)(self.describe_answers(since))._with_reason(rejection.reason)
 
     # -- the cluster ------------------------------------------------------------------------
 
     def has_cluster(self) -> bool:
         """Return True if the client knows the unique id of its cluster."""
         return bool(self._cluster_uid)
+
+    def _rejection_of(self, view: ClusterView) -> PeerRejected | None:
+        """Return why the client must not use the node of `view`; see `_why_other_cluster`."""
+        if text := program_mismatch(view.program_names, self.program_names):
+            return PeerRejected(text)._with_reason(ErrorReason.OTHER_PROGRAM)
+        text = self._why_other_cluster(view)
+        return PeerRejected(text) if text else None
 
     def _why_other_cluster(self, view: ClusterView) -> str:
         """Return why the node of `view` does not belong to the client's cluster, or "".
@@ -542,9 +556,9 @@ class EndpointTracker:
                 self.without_leader.discard(address)
                 self.record_answer(address, error)
             return None
-        if reason := self._why_other_cluster(view):
+        if rejection := self._rejection_of(view):
             self.without_leader.discard(address)
-            self.record_answer(address, PeerRejected(reason))
+            self.record_answer(address, rejection)
             self.forget_leader(address)
             return None
         self.learn_membership(view.membership)

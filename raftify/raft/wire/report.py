@@ -248,6 +248,7 @@ class NodeReport(Metrics):
         security: what protects its port: "secret", "tls", "loopback" (only programs of its machine
             reach it), or "insecure" (nothing). Empty if its transport has no port.
         state_machine: the name of its class.
+        has_digest: the state machine implements `digest`, so members can compare their states.
         waiting_for: what a node without a leader waits for.
         is_waiting_for_leader: `waiting_for` only says that a leader is missing. It names no other
             obstacle, such as a lost majority or wrong settings.
@@ -318,6 +319,7 @@ class NodeReport(Metrics):
     latency: Mapping[str, LatencyHistogram] = field(default_factory=dict)
     errors: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     is_diverged: bool = False
+    has_digest: bool = True
     state_differences: int = 0
     last_backup_time: float = 0.0
     last_entries: tuple[ReportedEntry, ...] = ()

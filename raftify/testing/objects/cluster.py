@@ -7,7 +7,7 @@ import functools
 import inspect
 import logging
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import (
     AbstractContextManager,
@@ -17,26 +17,31 @@ from contextlib import (
     closing,
     contextmanager,
 )
-from typing import Any, ClassVar, Final, Self, TypeVar
+from typing import Any, ClassVar, Final, Self, TypeVar, cast
 from unittest.mock import patch
 
 from raftify.concurrency.event_loop import RealTimeLoop
 from raftify.coordination.member import EmbeddedMember, run_member
 from raftify.coordination.primitives.cluster import Cluster
 from raftify.coordination.primitives.connection import Connection
+from raftify.coordination.start import RemoteBackend
 from raftify.coordination.store.callers import MemberCaller, StoreCaller
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.watches import WatchHub
-from raftify.errors import ConfigError, NodeStopped
+from raftify.errors import ConfigError, NodeStopped, PeerRejected
+from raftify.errors.reasons import ErrorReason
 from raftify.objects.caller import StateCaller
 from raftify.objects.client import Client
 from raftify.objects.jobs.steps import JobStep
-from raftify.objects.member import Member, MemberEnvironment
+from raftify.objects.member import Member, MemberEnvironment, create_replica
 from raftify.objects.node import Node
+from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import S
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.peers import program_mismatch
 from raftify.raft.storage.memory import MemStorage
 from raftify.testing.memory_network import MemoryNetwork
 from raftify.testing.objects.clock import Clock
@@ -57,9 +62,12 @@ class MemoryCluster:
             cluster.clock.advance(60)
 
     This includes the objects that the program has created before, and those of `raftify.blocking`.
-    They ignore their addresses and directories, and work without their own `with` block, in any
-    thread and event loop. Each class gets one real member without data at its first use.
-    Its periodic commands begin then.
+    They use no port and no directory, and work without their own `with` block, in any thread and
+    event loop. Each class gets one real member without data at its first use. Its periodic commands
+    begin then. A base class uses the member of its subclass at the same address.
+
+    As in production, an address belongs to one class or to the coordination service. The first use
+    decides, and calls of the others raise PeerRejected.
 
     The results of `connect` and `serve` share one empty coordination service. Its leases use the
     real time.
@@ -79,6 +87,8 @@ class MemoryCluster:
         self.clock = Clock()
         self._members: dict[type, _OnLoop] = {}
         self._service: _MemoryService | None = None
+        #: The class that runs at each address, or `CoordinationMachine`.
+        self._programs: dict[str, type] = {}
         self._lock = threading.Lock()
         self._stack = ExitStack()
 
@@ -99,6 +109,7 @@ class MemoryCluster:
             raise ConfigError("a MemoryCluster is running already: use that one")
         self._loop = self._stack.enter_context(_LoopThread())
         self._stack.callback(self._members.clear)
+        self._stack.callback(self._programs.clear)
         self._stack.callback(self.clock._drivers.clear)
         self._stack.enter_context(patch.object(MemoryCluster, "_is_active", new=True))
         connection = property(
@@ -121,16 +132,28 @@ class MemoryCluster:
 
     def _replace_service(self) -> None:
         opened = Connection._opened
+        # The addresses of `connect`. They are checked at each call, because a real client
+        # connects only then.
+        remote: dict[Connection, list[str]] = {}
 
         def parts(connection: Connection) -> tuple[_OnLoop, _MemoryService]:
-            opened(connection)  # raises NodeStopped outside the block
+            caller, _ = opened(connection)  # raises NodeStopped outside the block
+            if isinstance(caller, StoreCaller):  # `blocking.connect` without a block
+                client = cast("RaftServiceClient", caller._target)
+                remote[connection] = client.addresses()
+            self._use_addresses(remote.get(connection, []), CoordinationMachine)
             service = self._coordination()
             return service.caller, service
 
         @asynccontextmanager
         async def backend(cluster: Cluster) -> AsyncIterator[tuple[_OnLoop, _MemoryService]]:
             service = self._coordination()
-            if cluster._member is not None:
+            if cluster._member is None:
+                remote[cluster._connection] = cast("RemoteBackend", cluster._backend).addresses
+            else:
+                self._use_addresses(
+                    _addresses_of_node(cluster._member._options), CoordinationMachine
+                )
                 _OnLoop(cluster.monitor, self._loop).follow(service.caller.raft.monitor)
             yield service.caller, service
 
@@ -159,7 +182,11 @@ class MemoryCluster:
         return _OnLoop(member, self._loop)
 
     def _member(self, caller: StateCaller[Any]) -> _OnLoop:
-        kind = caller._definition.kind
+        if isinstance(caller, Node):
+            addresses = _addresses_of_node(caller._open.keywords)
+        else:
+            addresses = cast("Client[Any]", caller)._client.addresses()
+        kind = self._use_addresses(addresses, caller._definition.kind)
         if kind not in self._members:
             with self._lock:
                 if kind not in self._members:
@@ -169,6 +196,53 @@ class MemoryCluster:
         if self._members[kind]._definition.commands is not caller._definition.commands:
             raise caller._definition.reloaded()
         return self._members[kind]
+
+    def _use_addresses(self, addresses: list[str], kind: type) -> type:
+        """Return the class that answers a caller of the class `kind` at `addresses`.
+
+        Raises:
+            PeerRejected: an unrelated class, or the coordination service, runs there.
+            ConfigError: the member there has a base class, so it would lack methods of `kind`.
+        """
+        with self._lock:
+            own = [address for address in addresses if address != _ADDRESS]
+            used = [address for address in own if address in self._programs]
+            # The members of `node` and `client` have no address, so they fit each one.
+            subclasses = [other for other in self._members if issubclass(other, kind)]
+            unplaced = [other for other in subclasses if other not in self._programs.values()]
+            if used:
+                running = self._programs[used[0]]
+                _check_program(used[0], running, kind)
+            else:
+                running = kind if kind in self._members else next(iter(unplaced), kind)
+            for address in own:
+                self._programs.setdefault(address, running)
+            return running
+
+
+def _addresses_of_node(arguments: Mapping[str, Any]) -> list[str]:
+    """Return the addresses in the arguments of `Raft.open`."""
+    cluster = arguments["cluster"]
+    return [arguments["address"], *([cluster] if isinstance(cluster, str) else cluster)]
+
+
+def _check_program(address: str, running: type, wanted: type) -> None:
+    """Raise an error unless the member of the class `running` can serve a caller of `wanted`."""
+    if issubclass(running, wanted):
+        return
+    if problem := program_mismatch(_program_names(running), _program_names(wanted)):
+        raise PeerRejected(f"{address}: {problem}")._with_reason(ErrorReason.OTHER_PROGRAM)
+    if issubclass(wanted, running):
+        raise ConfigError(
+            f"the member at {address} runs {running.__name__}, which was used first: call "
+            f"`node({wanted.__name__})` of the MemoryCluster at the start of the test"
+        )
+
+
+def _program_names(kind: type) -> tuple[str, ...]:
+    if kind is CoordinationMachine:
+        return CoordinationMachine.program_names
+    return definition_of(kind).shape.program_names
 
 
 class _MemoryMember(Member[Any]):
@@ -196,10 +270,11 @@ class _MemberDriver(JobDriver):
 
 
 async def _start(kind: Any, clock: Clock, loop: _LoopThread) -> _MemoryMember:
-    member, replica, logger = _MemoryMember(kind), Replica(None), logging.getLogger("raftify")
+    member = _MemoryMember(kind)
+    replica = create_replica(member._definition, None)
+    logger = logging.getLogger("raftify")
     driver = _MemberDriver(member, replica, loop)
     member._definition = driver.definition
-    replica.program_version = member._definition.shape.fingerprint
     raft = _new_node(replica)
 
     def clocks() -> tuple[float, float]:

@@ -140,6 +140,7 @@ CLIENT: Final[Table] = {
     "addresses": {},
     "request": {"data": "payload", "timeout": "timeout"},
     "stream": {"data": "stream"},
+    "require_program": {"names": "names"},
     "check_streams": {"query": "stream"},
     **_MEMBERSHIP,
     "request_id": {"raft_addr": "address", "identity": "identity", "timeout": "timeout"},

@@ -209,6 +209,14 @@ def test_names_come_first_in_one_table_of_80_columns() -> None:
     assert [line.split()[0] for line in lines[2:]] == ["machine", *(f"machine-{i}" for i in peers)]
 
 
+@pytest.mark.parametrize("has_digest", [True, False])
+def test_a_missing_digest_is_shown_but_is_no_problem(has_digest: bool) -> None:
+    status = observe(report(2, has_digest=has_digest)).status(0)
+    show_status(Console(file=(output := io.StringIO())), status)
+    assert (status.healthy, status.problems) == (True, [])
+    assert ("no `digest`" in output.getvalue()) != has_digest
+
+
 def test_warnings_are_healthy() -> None:
     problems = [event("event loop", 3), event("large field", 3, is_warning=True)]
     status = observe(report(2, problems=problems, certificate_days_left=3)).status(0)

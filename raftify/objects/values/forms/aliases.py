@@ -25,8 +25,9 @@ _ATTRIBUTE: Final = "__raftify_stored_as__"
 class StoredAs:
     """Gives the name that records and calls use, so that the program can use another one.
 
-    A field or a parameter has it in its hint: `total: Annotated[int, StoredAs("sum")]`. An enum or
-    a class of a union has it as a decorator: `@StoredAs(CRIMSON="RED")`, `@StoredAs("OldName")`.
+    A field or a parameter has it in its hint: `total: Annotated[int, StoredAs("sum")]`. An enum, a
+    `State` class or a class of a union has it as a decorator: `@StoredAs(CRIMSON="RED")`,
+    `@StoredAs("OldName")`.
 
     Args:
         name: the stored name. For a class of a union, "" means the values that were stored before

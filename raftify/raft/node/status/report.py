@@ -108,11 +108,19 @@ def node_report(
         pending_conf_changes=len(conf_changes.waiters),
         counts=counts_of(cast("AbstractStateMachine", state.state_machine)),
         queue=len(context.queue),
-        is_diverged=health.is_diverged,
-        state_differences=state.state_differences,
         last_backup_time=state.last_backup_time,
+        **_comparison(context, health),
         **_measurements(context, now),
     )
+
+
+def _comparison(context: NodeContext, health: HealthMonitor) -> dict[str, Any]:
+    """Return the fields of the report that describe the comparison of the members' states."""
+    return {
+        "has_digest": health.has_digest,
+        "is_diverged": health.is_diverged,
+        "state_differences": context.state.state_differences,
+    }
 
 
 def _measurements(context: NodeContext, now: float) -> dict[str, Any]:

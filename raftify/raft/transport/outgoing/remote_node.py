@@ -185,6 +185,7 @@ class RpcClient(ABC):
             membership=membership_from_wire(response.membership),
             problems=tuple(response.problems),
             term=response.term,
+            program_names=tuple(response.program_names),
         )
 
     async def discover(

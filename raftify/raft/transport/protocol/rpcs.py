@@ -303,6 +303,7 @@ async def GET_PEERS(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.Get
         membership=membership_to_wire(view.membership.redacted()),
         problems=view.problems,
         term=view.term,
+        program_names=view.program_names,
     )
 
 
