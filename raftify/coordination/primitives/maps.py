@@ -25,9 +25,9 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from datetime import date
 from functools import partial
 from typing import Any, Final, Generic, Literal, TypeVar, overload
@@ -115,6 +115,32 @@ def _check_unchanged(data: bytes, decoded: object) -> None:
             raise ValueError("a reader would get other fields or values")
 
 
+def _check_types(value: Any, read: Any) -> None:
+    """Raise TypeError if a part of `value` returns as plain JSON data in `read`.
+
+    This happens where the declared type is `Any`: a `datetime` would return as a `str`. A tuple can
+    return as a list, as with the module `json`.
+    """
+    if read == value:
+        return
+    pairs: Iterable[tuple[object, object]] = ()
+    if isinstance(value, dict) and isinstance(read, dict):
+        pairs = zip(value.items(), read.items(), strict=True)
+    elif isinstance(value, list | tuple) and isinstance(read, list | tuple):
+        pairs = zip(value, read, strict=True)
+    elif type(read) is type(value):
+        names = getattr(read, "__struct_fields__", ())
+        names = [field.name for field in fields(read)] if is_dataclass(read) else names
+        pairs = ((getattr(value, name), getattr(read, name)) for name in names)
+    elif isinstance(read, dict | list | str | int | float):
+        raise TypeError(
+            f"a value of the type {type(value).__name__} would return as {type(read).__name__}, so "
+            "declare its type, or convert it"
+        )
+    for pair in pairs:
+        _check_types(*pair)
+
+
 def _count_paths(data: bytes) -> Counter[str]:
     """Count the fields and list items in JSON by their paths, such as `lines[].price`.
 
@@ -161,6 +187,7 @@ class JsonCodec(Generic[V]):
             # Unequal objects can still have the same data, such as a tuple that is read as a list.
             if (decoded := decoder.decode(data)) != value:
                 _check_unchanged(data, decoded)
+                _check_types(value, decoded)
             # The decoder cannot notice two errors. JSON has bytes as a base64 string, which a `str`
             # accepts. It has infinity and NaN as null, which an optional type accepts.
             plain = to_plain(builtin_types=(bytes, bytearray))

@@ -504,7 +504,8 @@ async def test_an_item_follows_the_taken_one_with_its_key(
                 await probe.call(Coordination.delete, DeleteRange(key))
             await asyncio.sleep(3 if end == "expired" else 0)
     job = await use(queue.take(wait=11))
-    assert (job.item, job.attempt, probe.world.now) == ("new", 1, pytest.approx(due, abs=0.6))
+    assert (job.item, job.attempt) == ("new", 1)
+    assert probe.world.now == pytest.approx(due, abs=0.6)
     dead = [item.value for item in await queue.dead_letters.items()]
     assert dead == ["old"] * (end in ("dead", "expired"))
     assert len(probe.state.values) == len(dead)

@@ -53,6 +53,31 @@ def test_a_value_that_would_change_is_refused(kind: Any, value: object) -> None:
         JsonCodec(kind).encode(value)
 
 
+@dataclass
+class Message:
+    content: Any
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (dict[str, Any], {"at": datetime(2030, 1, 1, tzinfo=UTC)}),
+        (list[Message], [Message(Decimal("1.50"))]),
+        (Any, {1: "a"}),
+        (Any, {"a"}),
+        (Any, (Task(), Color.RED)),
+        (str, UUID(int=1)),
+    ],
+)
+def test_a_value_that_would_lose_its_type_is_refused(kind: Any, value: object) -> None:
+    with pytest.raises(ConfigError, match="would return as"):
+        JsonCodec(kind).encode(value)
+
+
+def test_a_tuple_can_return_as_a_list() -> None:
+    assert JsonCodec(Message).encode(Message({"a": (1, (2,))})) == b'{"content":{"a":[1,[2]]}}'
+
+
 @pytest.mark.parametrize(
     ("kind", "value"),
     [

@@ -158,8 +158,9 @@ def test_a_map_misses_no_change_and_deletes_no_field(cluster: blocking.Cluster) 
     with closing(points.watch()) as watch:
         points.set("first", {"x": 1, "y": 2})
         assert next(watch).key == "first"
+    older: Any = cluster.map("points", make_dataclass("Point", [("x", int)]))
     with pytest.raises(ConfigError, match="has `y`"):
-        cluster.map("points", make_dataclass("Point", [("x", int)])).update("first", lambda p: p)
+        older.update("first", lambda point: point)
 
 
 def test_another_thread_closes_a_watch(cluster: blocking.Cluster) -> None:
