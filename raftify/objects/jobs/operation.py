@@ -113,22 +113,15 @@ async def report_jobs(
     """Keep the numbers and the problems of the jobs in the node's report, until cancelled.
 
     Args:
-        clocks: returns the wall clock and a monotonic clock, in seconds.
+        clocks: returns the wall clock and the elapsed time, in seconds.
         read: runs a function on the stored records, on a thread.
     """
     replica = raft.state_machine()
     _publish(replica, _Summary(), is_leader=False)
-    # The last head that this member has seen as leader, and the difference between the elapsed
-    # time and the monotonic clock at that moment.
-    head, offset = None, 0.0
     while True:
         if replica.has_used_jobs or definition.periods:
-            (time, monotonic), is_leader = clocks(), raft.is_leader()
-            if replica.head is not head or not is_leader:
-                # The elapsed time continues from the last entry, but only while this member leads.
-                head = replica.head if is_leader else None
-                offset = replica.head.elapsed - monotonic
-            now = (time, monotonic + offset) if is_leader else None
+            is_leader = raft.is_leader()
+            now = clocks() if is_leader else None
             with suppress(RaftifyError):  # the next count tries again
                 summary = await read(partial(_summarize, definition, now))
                 _publish(replica, summary, is_leader=is_leader)

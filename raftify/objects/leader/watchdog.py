@@ -6,8 +6,9 @@ start. The pipeline then repeats the job or waits for it, and all callers time o
 too many for a check of each, so this class only looks at the results of the jobs.
 
 An idle leader has no jobs. So the watchdog asks for a *probe* after 5 s without a job, and at each
-check after a failure. A probe is a job in which the executor only opens the store. It writes no
-entry. A follower runs the probe when it begins to lead.
+check after a failure. A probe is a job in which the executor opens the store, and runs no
+command. Every second probe of an idle leader also stores its clocks (`executor.py`). A follower
+runs the probe when it begins to lead.
 
 Example: each job of leader 1 raises a StorageError. After 3 s, the status has a problem of the kind
 `COMMANDS` with that error. `Replica.can_lead` is now False, so layer 1 transfers the leadership to
@@ -48,7 +49,7 @@ _WAITING_SECONDS: Final = 10.0
 #: Seconds without a job after which the problem ends.
 _FORGET_SECONDS: Final = 30.0
 #: Seconds without a job until a probe. An idle child process has closed the store by then, so the
-#: probe shows whether it can open the store again.
+#: probe shows whether it can open the store again. The interval of the clock entries depends on it.
 _PROBE_SECONDS: Final = 5.0
 
 

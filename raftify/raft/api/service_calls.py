@@ -9,6 +9,7 @@ it has computed from an old state.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Collection
 from typing import Any
 
@@ -187,6 +188,27 @@ class ServiceCalls:
                 wait_for_apply=True,
                 last_error=last_error,
             )
+
+    def majority_clock(self) -> tuple[float, float] | None:
+        """Return two bounds for the right time, by the wall clocks of the other voters.
+
+        Provisional: a minor release can change this method.
+
+        The clocks of a majority of all voters show the first time or a later one, and those of a
+        majority show the second time or an earlier one. So a clock outside of the bounds differs
+        from a majority. Both are seconds since the Unix epoch, and infinite with fewer than three
+        voters. A voter also counts after it has failed.
+
+        Returns:
+            None until this process has measured the clocks of enough voters.
+        """
+        state = self._node.state
+        if len(state.membership.conf_state.voters) < 3:
+            return -math.inf, math.inf
+        if (bounds := self._node.context.activity.clock_bounds) is None:
+            return None
+        now = state.check_loop().time()
+        return now + bounds[0], now + bounds[1]
 
     def leadership(self, term: int) -> Leadership:
         """Return the calls that only the leader of `term` can make, for `on_leader_change`.

@@ -57,6 +57,8 @@ class ProblemKind(StrEnum):
     COMMANDS = "commands"
     #: A thread runs the commands, because no child process can import the member's code.
     CHILD_PROCESS = "child process"
+    #: The wall clock of the leader is or was wrong, or has jumped.
+    TIME_OF_COMMANDS = "time of commands"
     PAUSED_JOBS = "pause of jobs"
     LATE_JOBS = "late jobs"
     #: Jobs need a command or an effect that the member's release lacks.
@@ -102,6 +104,7 @@ KINDS_OF_STATE_MACHINES: Final = frozenset(
         ProblemKind.THREAD,
         ProblemKind.COMMANDS,
         ProblemKind.CHILD_PROCESS,
+        ProblemKind.TIME_OF_COMMANDS,
         ProblemKind.PAUSED_JOBS,
         ProblemKind.LATE_JOBS,
         ProblemKind.CODE_OF_JOBS,

@@ -44,10 +44,10 @@ class Clock:
         clock.advance(timedelta(minutes=15))    # runs the timers and the periodic commands
         clock.effects[0].succeed(receipt)       # effects are recorded, and do not run
 
-    As in a cluster, a query sees the time of the last command.
+    Commands and queries see these clocks, by the same rules as in a cluster.
 
     Args:
-        states: instances such as `Bank()`, whose commands use this clock from now on.
+        states: instances such as `Bank()`, whose calls use this clock from now on.
         seed: for their `context().random`.
 
     Raises:
@@ -69,7 +69,7 @@ class Clock:
                     "create the Clock before the first command"
                 )
             access.clocks, access.random = self._read, Random(seed)
-            access.context = Context(access.context.revision, *self._read())
+            access.context = Context(access.context.revision, 0.0, 0.0, access.random)
             self._drivers.append(InstanceDriver(access))
 
     @property
@@ -101,7 +101,7 @@ class Clock:
         return [
             RecordedEffect(self, driver, job)
             for driver in self._drivers
-            for job in driver.due_effects(now)
+            for job in driver.due_effects(now, self.elapsed)
         ]
 
     def advance(self, seconds: float | timedelta) -> None:
@@ -235,6 +235,7 @@ class RecordedEffect:
         self.begin()
         context = Context(self._driver.revision(), *self._clock._read())
         context._key = self.key
+        context._due = self._job.time
         variables = self._driver.definition.environment.new_context()
         result = variables.run(call_function, self.function, self._job, context)
         return _await_in(variables, result) if inspect.iscoroutine(result) else result

@@ -793,3 +793,23 @@ async def test_the_periodic_job_of_the_guide(cluster: Cluster, probe: Probe, rep
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(asyncio.gather(*workers), 65)
     assert periods == ([0, 1, 1, 2] if repeat else [0, 1, 2])
+
+
+@pytest.mark.real
+@connected
+async def test_the_periodic_job_of_the_guide_continues_after_a_wrong_clock(
+    cluster: Cluster, probe: Probe
+) -> None:
+    names: dict[str, Any] = {"cluster": cluster, "Lease": Lease, "asyncio": asyncio}
+    page = snippets(DOCS / "coordination/elections.md")
+    exec(next(code for _, code in page if "periodically" in code.co_names), names)
+    periods: list[int] = []
+    # The clock is corrected during the first job.
+    names["time"] = SimpleNamespace(time=lambda: probe.world.now + (0 if periods else 3e8))
+
+    async def job(period: int, lease: Lease) -> None:
+        periods.append(period)
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(names["periodically"]("report", 30, job, repeat=False), 65)
+    assert periods == [10**7, 1, 2]

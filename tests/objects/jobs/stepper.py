@@ -18,6 +18,7 @@ from raftify.objects.jobs.steps import (
     decode_claimed,
 )
 from raftify.objects.prefixes import KEY_PREFIX
+from raftify.objects.state.clocks import time_after
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.transaction import CommandOutcome, run_command, run_function
@@ -70,7 +71,7 @@ class Stepper:
         return {k: v for k, v in self.records.reader().scan(b"", END) if k.startswith(prefix)}
 
     def context(self) -> Context:
-        self._revision, self._latest = self._revision + 1, max(self._latest, self.now)
+        self._revision, self._latest = self._revision + 1, time_after(self._latest, self.now)
         return Context(self._revision, self._latest, self.elapsed, None, self.now, "uid")
 
     def call(self, function: Any, *args: object, key: str = "", **kwargs: object) -> Any:

@@ -243,6 +243,9 @@ class JobChanges:
     ) -> Scheduled:
         self._count += 1
         job = self._origin.new_job(self._count, self._time_of(when))
+        if isinstance(when, timedelta):
+            end = max(0.0, round(self._origin.elapsed + when.total_seconds(), 6))
+            job = structs.replace(job, delay_end=end)
         if isinstance(target, EffectFunction):
             method = method_for_job(target)
         else:
@@ -276,6 +279,8 @@ class JobChanges:
             # The key of a new job is unique, so no stored job has it as its name.
             old = None if job is not None and name == job.key else stored.get(name)
             stored.replace(old, job)
+            if job is not None and job.delay_end is not None:
+                stored.note_delay(self._origin.wall_clock - self._origin.elapsed)
             # An effect that has begun must deliver its outcome. A dead letter stays, because a job
             # that is scheduled each night would otherwise delete the failure of the night before.
             if old is not None and (old.has_begun or old.state is JobState.DEAD):
