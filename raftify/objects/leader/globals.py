@@ -33,7 +33,6 @@ import argparse
 import dis
 import gc
 import inspect
-import marshal
 import random
 import re
 import site
@@ -41,6 +40,7 @@ import sys
 import sysconfig
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import date, time, timedelta, timezone
 from enum import Enum
@@ -79,8 +79,6 @@ _CHANGING_METHODS: Final = frozenset({
     "popitem", "popleft", "remove", "setdefault", "update",
 })  # fmt: skip
 _CHANGING_INSTRUCTIONS: Final = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_ATTR")
-#: This format of `marshal` has the same bytes for equal values. Later ones mark shared objects.
-_MARSHAL_VERSION: Final = 2
 _MISSING: Final = object()
 
 
@@ -309,7 +307,8 @@ class _Search:
     def _digest(self, value: Any, depth: int) -> bytes:
         """Return a hash that is equal in two processes if `value` is equal."""
         if _is_simple(value):
-            return sha256(marshal.dumps(value, _MARSHAL_VERSION)).digest()
+            with suppress(ValueError):  # a number with more than 4,300 digits
+                return sha256(ascii(value).encode()).digest()
         key = id(value), depth
         if key not in self._digests:
             parts = self._parts_of(value) if depth < _MAX_DEPTH else None
@@ -328,6 +327,8 @@ class _Search:
         """Return a text for a value without parts."""
         if _is_a(value, Enum):
             return str(value.name)
+        if _is_a(value, int):
+            return hex(value)
         if _is_a(value, _PLAIN):
             # The time zone of a datetime can show its address.
             return re.sub(r" at 0x[0-9a-f]+>", ">", repr(value))

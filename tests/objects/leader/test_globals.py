@@ -104,6 +104,7 @@ HARMLESS = {
         "LAZY.tax",
         "",
     ),
+    "huge number": ("N = {1: 10**5000}", "N[1]", ""),
     "cycle": ("RING = []\nRING += [RING] * 50", "len(RING)", ""),
 }
 #: The same, and the name in the error.
@@ -142,7 +143,7 @@ Import = Callable[[str, str], dict[str, Any]]
 
 @pytest.fixture
 def load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Import:
-    """Return a function that imports the two modules anew, like another process."""
+    """Return a function that imports the two modules again, like another process."""
     monkeypatch.setattr("raftify.objects.state.jobs.effects.EFFECTS", {})
 
     def load(definitions: str, body: str) -> dict[str, Any]:

@@ -11,18 +11,18 @@ import pytest
 from raftify import ConfigError
 from tests.objects.leader.hazards import Hazards
 from tests.objects.leader.single import single
-from tests.objects.parity.office import Office
+from tests.objects.parity.bank import Bank
 
 
 @pytest.mark.real
 async def test_later_decimal_settings_are_refused(tmp_path: Path) -> None:
-    message = "settings prec=5, but the methods of Office .* before `class Office`"
-    node = single(Office, tmp_path, subprocess=False)
+    message = "settings prec=5, but the methods of Bank .* before `class Bank`"
+    node = single(Bank, tmp_path, subprocess=False)
     with decimal.localcontext(prec=5, rounding=decimal.ROUND_HALF_UP):
         with pytest.raises(ConfigError, match=message):
-            Office()
+            Bank()
         with pytest.raises(ConfigError, match=message):
-            single(Office, tmp_path, subprocess=False)
+            single(Bank, tmp_path, subprocess=False)
         with pytest.raises(ConfigError, match=message):
             await node.__aenter__()
 
@@ -30,7 +30,7 @@ async def test_later_decimal_settings_are_refused(tmp_path: Path) -> None:
 def test_harmless_decimal_settings_are_accepted() -> None:
     with decimal.localcontext(rounding=decimal.ROUND_HALF_UP):
         assert decimal.Decimal(1) / 3 < 1  # this sets flags
-        Office()
+        Bank()
         Hazards()  # it uses no decimals
     with ThreadPoolExecutor() as other_thread:
-        assert other_thread.submit(Office).result().do("environment") == "2.67 1234 none"
+        assert other_thread.submit(Bank).result().do("environment") == "2.67 1234 none"
