@@ -43,6 +43,8 @@ from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.peers import program_mismatch
 from raftify.raft.storage.memory import MemStorage
+from raftify.raft.transport.connection.channel import max_payload_bytes
+from raftify.raft.transport.incoming.query_server import response_too_large
 from raftify.testing.memory_network import MemoryNetwork
 from raftify.testing.objects.clock import Clock
 from raftify.testing.objects.jobs import JobDriver
@@ -125,7 +127,9 @@ class MemoryCluster:
             "_end_watches": lambda _node: None,
             "_run": lambda node: self._run(node),  # noqa: PLW0108 - it becomes a method
         }
-        self._stack.enter_context(patch.multiple(Client, create=True, **shared))
+        self._stack.enter_context(
+            patch.multiple(Client, create=True, **shared, _query=_query_as_client)
+        )
         self._stack.enter_context(patch.multiple(Node, create=True, **shared, **only_node))
         self._replace_service()
         return self
@@ -243,6 +247,14 @@ def _program_names(kind: type) -> tuple[str, ...]:
     if kind is CoordinationMachine:
         return CoordinationMachine.program_names
     return definition_of(kind).shape.program_names
+
+
+async def _query_as_client(client: Client[Any], data: bytes) -> bytes:
+    """Refuse a result that a real client could not receive."""
+    result = await StateCaller._query(client, data)
+    if len(result) > max_payload_bytes(client._config.max_grpc_message_bytes):
+        raise response_too_large(len(result))
+    return result
 
 
 class _MemoryMember(Member[Any]):

@@ -186,7 +186,7 @@ class QuerySession(ProposeSession):
             elif len(result) <= SMALL_BYTES:
                 small += len(result)
             elif len(result) > self._message_limit:
-                result = self._error(_too_large(len(result)))
+                result = self._error(response_too_large(len(result)))
             elif part.hold_result(len(result)):
                 self._pending_bytes += len(result)
             else:
@@ -220,7 +220,8 @@ async def _read_index(node: NodeApi, _data: bytes, timeout: float) -> bytes:
     return (await node.read_index(timeout=timeout)).to_bytes(8)
 
 
-def _too_large(size: int) -> QueryFailed:
+def response_too_large(size: int) -> QueryFailed:
+    """Return the error for a result of `size` bytes that does not fit into a message."""
     return QueryFailed(
         f"the response to the query has {size} bytes and does not fit into "
         "Config.max_grpc_message_bytes of the node or of the client"
