@@ -52,7 +52,8 @@ from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import short_repr
 from raftify.objects.values.forms.aliases import member_names, split_alias
 from raftify.objects.values.forms.basic import TypeLayout
-from raftify.objects.values.forms.hints import hints_of, plain_hint
+from raftify.objects.values.forms.hints import plain_hint
+from raftify.objects.values.forms.resolution import hints_of
 from raftify.objects.values.forms.scalars import real_class
 
 _MICROSECOND: Final = timedelta(microseconds=1)

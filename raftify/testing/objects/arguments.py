@@ -33,7 +33,7 @@ from uuid import UUID
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import require_extra, signature_of
-from raftify.objects.values.forms.hints import hints_of
+from raftify.objects.values.forms.resolution import hints_of
 from raftify.objects.values.methods import Method
 
 #: The results of a run, by the names of their variables.

@@ -7,4 +7,6 @@ scalars.py  the bytes of dates, decimal numbers and other values without parts
 zones.py    the bytes of time zones
 aliases.py  `StoredAs`
 budget.py   limits the work for decoding the arguments of a call
+resolution.py      resolves the names and the type variables in a hint
+pydantic_types.py  the types that pydantic exports, and its checks of arguments
 """

@@ -62,6 +62,7 @@ from raftify.objects.values.forms.basic import (
     wire_of,
 )
 from raftify.objects.values.forms.budget import BUDGET
+from raftify.objects.values.forms.pydantic_types import ModelCheck
 from raftify.objects.values.forms.scalars import Extension
 
 MISSING: Final[Any] = object()
@@ -325,6 +326,7 @@ class DataclassForm(FieldsForm):
         # Optimized: `setattr` is faster, but would run a `__setattr__` of the class.
         self._set: Callable[..., None] = setattr if owner.__setattr__ is _set else _set
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
+        self._check = ModelCheck(owner)
         if purpose is Purpose.RECORD:
             _check_class_attributes(owner.__mro__, owner.__dataclass_fields__)
 
@@ -361,7 +363,7 @@ class DataclassForm(FieldsForm):
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
         if self._is_pydantic:
             given = [a.name for a in self.attributes if not _has_default(a, plain)]
-            _run_pydantic(self.owner, {name: values[name] for name in given})
+            self._check.run({name: values[name] for name in given}, {})
         else:
             self.owner(**{name: values[name] for name in self._parameters})
 
@@ -379,7 +381,10 @@ class ModelForm(FieldsForm):
 
     def __init__(self, owner: Any, purpose: Purpose, private: Callable[[], dict[str, Any]]) -> None:
         super().__init__(owner, purpose)
-        self.types = (owner,)
+        # `Page(items=[1])` is valid for `Page[int]`, and pydantic regards both as equal.
+        origin = owner.__pydantic_generic_metadata__["origin"]
+        self.types = (owner, origin) if origin else (owner,)
+        self._check = ModelCheck(owner)
         self._private = private if owner.__private_attributes__ else None
         self.validates = purpose is Purpose.ARGUMENT
         if purpose is Purpose.RECORD:
@@ -459,10 +464,9 @@ class ModelForm(FieldsForm):
         fields, extra = values.copy(), dict(values.get(EXTRA, ()))
         names = self._given(plain) | {a.name for a in self.attributes if not _has_default(a, plain)}
         names |= self._adopt(extra, fields, plain)
-        if repeated := extra.keys() & self._names:
-            raise ValueError(f"the extra value {min(repeated)} has the name of a field")
-        given = {name: fields[name] for name in names - {EXTRA}} | extra
-        _run_pydantic(self.owner, values["root"] if self.owner.__pydantic_root_model__ else given)
+        if self.owner.__pydantic_root_model__:
+            names.add("root")
+        self._check.run({name: fields[name] for name in names - {EXTRA}}, extra)
 
 
 def _slots_of(owner: type) -> set[str]:
@@ -473,25 +477,6 @@ def _slots_of(owner: type) -> set[str]:
         for name, attribute in vars(base).items()
         if type(attribute) is MemberDescriptorType
     }
-
-
-def _run_pydantic(owner: Any, values: object) -> None:
-    """Validate `values` with pydantic, and drop the result. Raise ValueError if it refuses them."""
-    try:
-        owner.__pydantic_validator__.validate_python(
-            values, strict=False, by_alias=False, by_name=True
-        )
-    except ValueError as error:
-        found: Any = error
-        # Do not use the text of the error, because it contains the input, which can be a secret.
-        # Ignore the errors of `Json` and `Base64` fields: their values are decoded already.
-        problems = [
-            f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}".removeprefix(": ")
-            for problem in found.errors()
-            if not problem["type"].startswith(("json_", "base64_"))
-        ]
-        if problems:
-            raise ValueError("; ".join(problems)) from None
 
 
 def without_defaults(plain: Any) -> Any:

@@ -3,13 +3,14 @@
 A hint is a type annotation. A form checks values, and converts them to plain data for MessagePack
 (`basic.py`, `classes.py`). This module decides which types are supported: scalars, enums, literals,
 built-in containers, dataclasses, pydantic models, named tuples, typed dicts, paths, IP addresses,
-and pydantic's URLs and secrets.
+and the types of pydantic (`pydantic_types.py`).
 
 A hint is compiled once, normally when the class is defined. So an unsupported type raises
 ConfigError with the name of its field before any value is stored. Each hint is treated as a union:
 
-1. `_options` removes `Annotated`, aliases, `NewType` and type variables, and yields the members. An
-   abstract container becomes its concrete classes: `Sequence[int]` is a list or a tuple.
+1. `_options` removes `Annotated`, aliases, `NewType` and type variables (`resolution.py`), and
+   yields the members. An abstract container becomes its concrete classes: `Sequence[int]` is a list
+   or a tuple.
 2. `_single` builds the form of each member. For a class, it collects the fields with their hints
    and defaults, and compiles these hints in the same way.
 3. `_with_tags` gives a tag, which is a stored name, to the members whose plain data is alike. By
@@ -27,8 +28,8 @@ Invariants:
   is always the same. For example, the factories `list` and `lambda: [1]` count, but `uuid4` does
   not.
 - Limits such as `Field(ge=0)` become a `LimitedForm` for arguments, and in the second form of a
-  record that has limits (`values/limits.py`). A check that only pydantic can run, such as
-  `pattern`, is an error on an argument outside of a pydantic class.
+  record that has limits (`values/limits.py`). Metadata that changes a value, such as `to_lower`, is
+  an error on an argument outside of a pydantic class.
 - pydantic is recognized by its attributes, and never imported, because it is optional.
 """
 
@@ -40,12 +41,10 @@ import typing
 from collections import Counter, OrderedDict, abc, deque
 from collections.abc import Callable, Iterator
 from copy import deepcopy
-from datetime import date, datetime
 from decimal import Decimal
 from enum import Enum
 from functools import partial
 from inspect import isabstract
-from ipaddress import IPv4Address, IPv6Address
 from pathlib import Path, PurePath
 from types import FunctionType, NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
@@ -65,24 +64,28 @@ from raftify.objects.values.forms.basic import (
     SCALARS,
     Form,
     LimitedForm,
-    constraints_in,
     limits_in,
 )
 from raftify.objects.values.forms.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
+from raftify.objects.values.forms.pydantic_types import (
+    CheckedForm,
+    check_supported,
+    checks_in,
+    value_hint,
+)
+from raftify.objects.values.forms.resolution import (
+    Reference,
+    expand_alias,
+    hints_of,
+    in_subclass,
+    is_alias,
+)
 from raftify.objects.values.forms.scalars import Conversion, Extension, real_class, text_conversion
 
 _PYDANTIC_VERSIONS: Final = (
     "raftify supports pydantic 2.11 and later releases of pydantic 2: "
     'run pip install "pydantic>=2.11,<3"'
 )
-#: Hints of pydantic whose values have another class.
-_PYDANTIC_HINTS: Final[dict[str, Any]] = {
-    "EmailStr": str,
-    "JsonValue": Any,
-    "IPvAnyAddress": IPv4Address | IPv6Address,
-    **dict.fromkeys(["PastDate", "FutureDate"], date),
-    **dict.fromkeys(["AwareDatetime", "NaiveDatetime", "PastDatetime", "FutureDatetime"], datetime),
-}
 #: The concrete classes that an abstract container accepts.
 _ABSTRACT: Final[dict[Any, tuple[Any, ...]]] = {
     abc.Mapping: (dict,),
@@ -96,11 +99,6 @@ _ABSTRACT: Final[dict[Any, tuple[Any, ...]]] = {
 #: Classes whose call without arguments always gives the same value, as a default factory.
 _EMPTY: Final = (list, dict, set, frozenset, tuple, deque, OrderedDict, Counter, Decimal)
 _QUALIFIERS: Final = ("Required", "NotRequired", "ReadOnly", "Final")
-#: Attributes of metadata whose checks only pydantic runs. `func` is that of a validator.
-_PYDANTIC_CHECKS: Final = (
-    *("pattern", "multiple_of", "max_digits", "decimal_places", "func"),
-    *("strip_whitespace", "to_lower", "to_upper"),
-)
 
 
 class _Option(NamedTuple):
@@ -108,20 +106,6 @@ class _Option(NamedTuple):
 
     hint: Any
     notes: tuple[Any, ...]
-
-
-def hints_of(owner: Any, place: str) -> dict[str, Any]:
-    """Return the evaluated hints of a class or a function; raise ConfigError if one is invalid."""
-    try:
-        try:
-            return typing.get_type_hints(owner, include_extras=True)
-        except NameError:  # a class in a function can name itself
-            return typing.get_type_hints(owner, None, {owner.__name__: owner}, include_extras=True)
-    except (NameError, TypeError, AttributeError, SyntaxError) as error:
-        raise ConfigError(
-            f"{place} has a hint that cannot be evaluated: {error}. Define or import each class of "
-            "a hint at the top level of the module, and not only for type checkers"
-        ) from None
 
 
 class FormBuilder:
@@ -163,7 +147,12 @@ class FormBuilder:
         """Return the form of a hint with one or more members."""
         members: list[tuple[str | None, Form]] = []
         literals: dict[type, list[Any]] = {}
-        for option, notes in _options(hint, (), place):
+        options = [*_options(hint, (), place)]
+        for position, (option, notes) in enumerate(options):
+            # Two aliases in one union can have the same member.
+            if (option, notes) in options[:position]:
+                continue
+            check_supported(option, notes, place, is_argument=self.purpose is Purpose.ARGUMENT)
             if get_origin(option) is Literal:
                 for value in get_args(option):
                     literals.setdefault(type(value), []).append(value)
@@ -174,11 +163,7 @@ class FormBuilder:
             if allows_values and isinstance(form, basic.EnumForm):
                 for member in option:
                     literals.setdefault(type(member.value), []).append(member.value)
-            if self.purpose is Purpose.ARGUMENT:
-                self._check_constraints(notes, place)
-            if limits := [*limits_in(notes)]:
-                self.has_limits = True
-                form = LimitedForm(form, limits) if self._checks_limits else form
+            form = self._with_checks(form, option, notes, place)
             aliases = [note.name for note in notes if isinstance(note, StoredAs)]
             members.append((aliases[0] if aliases else None, form))
         members += [(None, _literal(kind, values, place)) for kind, values in literals.items()]
@@ -191,18 +176,19 @@ class FormBuilder:
             return tagged[0][1]
         return basic.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
 
-    def _check_constraints(self, notes: tuple[Any, ...], place: str) -> None:
-        """Refuse metadata of an argument that would have no effect."""
-        for note in constraints_in(notes):
-            kind = type(note).__name__
-            checks = [name for name in _PYDANTIC_CHECKS if getattr(note, name, None)]
-            is_run = hasattr(self._owner, "__pydantic_validator__") or kind.endswith("Serializer")
-            if checks and not is_run:
-                raise ConfigError(
-                    f"{place} has the check `{kind if checks == ['func'] else checks[0]}`, which "
-                    "runs only for a field of a pydantic model: pass a model, or check the value "
-                    "in the method"
-                )
+    def _with_checks(self, form: Form, hint: Any, notes: tuple[Any, ...], place: str) -> Form:
+        """Return `form` with the limits and the other checks in `notes` that this purpose needs."""
+        if limits := [*limits_in(notes)]:
+            self.has_limits = True
+        # A pydantic class runs the checks of its fields.
+        needs_checks = not hasattr(self._owner, "__pydantic_validator__")
+        if (
+            self.purpose is Purpose.ARGUMENT
+            and needs_checks
+            and (checks := checks_in(hint, notes, place))
+        ):
+            return CheckedForm(form, limits, checks)
+        return LimitedForm(form, limits) if limits and self._checks_limits else form
 
     def _single(self, hint: Any, place: str) -> Form:
         """Return the form of a hint that is not a union."""
@@ -264,9 +250,9 @@ class FormBuilder:
         outer, self._open = (self._owner, self._open), []
         # pydantic validates a typed dict as a part of the model that contains it.
         self._owner = self._owner if type(form) is classes.TypedDictForm else kind
-        self.define(form, _declarations(kind, _type_arguments(kind, arguments), place), place)
+        self.define(form, _declarations(kind, arguments, place), place)
         self._owner, self._open = outer
-        # Search the schema and not the fields, because it also has the hint of the extra values.
+        # The fields are checked already, but only the schema has the hint of the extra values.
         schema = getattr(kind, "__pydantic_core_schema__", None)
         if self.purpose is Purpose.ARGUMENT and "<function import_string " in repr(schema):
             raise ConfigError(
@@ -311,10 +297,6 @@ def _same(value: object) -> object:
     return value
 
 
-def _is_alias(hint: Any) -> bool:
-    return type(hint).__name__ == "TypeAliasType"
-
-
 def _is_from(hint: Any, package: str) -> bool:
     return str(getattr(hint, "__module__", "")).partition(".")[0] == package
 
@@ -327,14 +309,16 @@ def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]
         inner, notes = [arguments[0]], (*notes, *arguments[1:])
     elif origin is typing.Union or origin is UnionType:
         inner = [*arguments]
-    elif _is_from(hint, "pydantic") and getattr(hint, "__name__", "") in _PYDANTIC_HINTS:
-        inner = [_PYDANTIC_HINTS[hint.__name__]]
-    elif _is_alias(alias := origin or hint):
-        inner = [_substitute(alias.__value__, dict(zip(alias.__type_params__, arguments)))]  # noqa: B905 - a bare alias has no arguments
+    elif replaced := value_hint(hint):
+        inner, notes = [replaced[0]], (*notes, *replaced[1])
+    elif is_alias(alias := origin or hint):
+        inner = [expand_alias(hint, place)]
+    elif isinstance(hint, Reference):
+        inner = [hint.expand(place)]
     elif isinstance(hint, typing.NewType):
         inner = [hint.__supertype__]
     elif isinstance(hint, TypeVar):
-        inner = [*hint.__constraints__] or [hint.__bound__ or Any]
+        inner = _values_of_variable(hint)
     elif getattr(origin, "_name", "") in _QUALIFIERS:
         inner = [arguments[0]]
     elif isinstance(alias, type) and alias in _ABSTRACT:
@@ -347,6 +331,13 @@ def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]
         return
     for part in inner:
         yield from _options(part, notes, place)
+
+
+def _values_of_variable(variable: Any) -> list[Any]:
+    """Return the types of a type variable that has no value: its default, or all that it allows."""
+    if getattr(variable, "has_default", bool)():
+        return [variable.__default__]
+    return [*variable.__constraints__] or [variable.__bound__ or Any]
 
 
 def plain_hint(hint: Any, place: str) -> Any:
@@ -415,13 +406,15 @@ def _with_tags(members: list[tuple[str | None, Form]], place: str) -> list[tuple
 
 
 def _library_class(kind: Any) -> Form | None:
-    """Return the form of a path, an address, a URL or a secret."""
+    """Return the form of a path, an address, a URL, a size or a secret."""
     name = kind.__name__
     if _is_from(kind, "pathlib") and issubclass(kind, PurePath):
         concrete = type(kind()) if kind in (Path, PurePath) else kind
         return basic.ExtensionForm(concrete, text_conversion(kind), name)
     is_pydantic = _is_from(kind, "pydantic") or _is_from(kind, "pydantic_core")
     if _is_from(kind, "ipaddress") or (is_pydantic and name.endswith(("Url", "Dsn"))):
+        return basic.ExtensionForm(kind, text_conversion(kind))
+    if is_pydantic and name == "ByteSize":
         return basic.ExtensionForm(kind, text_conversion(kind))
     if is_pydantic and name in ("SecretStr", "SecretBytes"):
         is_text = name == "SecretStr"
@@ -439,12 +432,12 @@ def _library_class(kind: Any) -> Form | None:
     return None
 
 
-def _declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Declaration]:
-    """Yield the fields of a class. `bound` has the values of its type variables."""
+def _declarations(kind: Any, arguments: tuple[Any, ...], place: str) -> Iterator[Declaration]:
+    """Yield the fields of a class. `arguments` are those of a generic class."""
     if hasattr(kind, "__pydantic_validator__"):
-        yield from _pydantic_declarations(kind, bound, place)
+        yield from _pydantic_declarations(kind, arguments, place)
         return
-    hints = {name: _substitute(hint, bound) for name, hint in hints_of(kind, place).items()}
+    hints = hints_of(kind, place, arguments)
     if dataclasses.is_dataclass(kind):
         for field in dataclasses.fields(kind):
             default = MISSING if field.default is dataclasses.MISSING else field.default
@@ -477,7 +470,9 @@ def _check_pydantic_version(place: str) -> None:
         raise ConfigError(f"{place} uses pydantic {version}, and {_PYDANTIC_VERSIONS}")
 
 
-def _pydantic_declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iterator[Declaration]:
+def _pydantic_declarations(
+    kind: Any, arguments: tuple[Any, ...], place: str
+) -> Iterator[Declaration]:
     _check_pydantic_version(place)
     is_model = hasattr(kind, "model_rebuild")
     # The checks of the hints need the schema, which pydantic may build only at the first use.
@@ -490,8 +485,10 @@ def _pydantic_declarations(kind: Any, bound: dict[Any, Any], place: str) -> Iter
             f"{place}: a hint of {kind.__name__} names a class that is not defined at the top "
             "level of a module"
         )
-    for name, field in (kind.model_fields if is_model else kind.__pydantic_fields__).items():
-        hint = annotate(_substitute(field.annotation, bound), field.metadata)
+    fields = kind.__pydantic_fields__
+    hints = in_subclass({name: field.annotation for name, field in fields.items()}, kind, arguments)
+    for name, field in fields.items():
+        hint = annotate(hints[name], field.metadata)
         has_default = not field.is_required() and field.default_factory is None
         needs_data = getattr(field, "default_factory_takes_validated_data", False)
         factory = None if needs_data else field.default_factory
@@ -510,24 +507,6 @@ def _private_defaults(kind: Any) -> dict[str, Any]:
     }
 
 
-def _type_arguments(kind: Any, arguments: tuple[Any, ...]) -> dict[Any, Any]:
-    """Return the values of the type variables of a generic class and of its bases."""
-    bound = dict(zip(getattr(kind, "__parameters__", ()), arguments, strict=False))
-    for base in getattr(kind, "__orig_bases__", ()):
-        inherited = tuple(_substitute(argument, bound) for argument in get_args(base))
-        bound = _type_arguments(get_origin(base), inherited) | bound
-    return bound
-
-
-def _substitute(hint: Any, bound: dict[Any, Any]) -> Any:
-    """Return `hint` with the values in `bound` instead of its type variables."""
-    if isinstance(hint, TypeVar):
-        return bound.get(hint, hint)
-    if bound and get_origin(hint) and (variables := getattr(hint, "__parameters__", ())):
-        return hint[tuple(bound.get(variable, variable) for variable in variables)]
-    return hint
-
-
 def _is_constant(factory: Any) -> bool:
     """Return True if the code of a default factory shows that its result is always the same.
 
@@ -543,7 +522,7 @@ def _is_constant(factory: Any) -> bool:
     if not isinstance(factory, type) or hasattr(factory, "__post_init__"):
         return (get_origin(factory) or factory) in _EMPTY
     if dataclasses.is_dataclass(factory) or hasattr(factory, "__pydantic_root_model__"):
-        fields = _declarations(factory, {}, factory.__name__)
+        fields = _declarations(factory, (), factory.__name__)
         return not getattr(factory, "__pydantic_post_init__", None) and all(
             field.default is not MISSING or _is_constant(field.factory) for field in fields
         )
