@@ -2,10 +2,11 @@
 
 A session recognizes only the repetitions of one client. But a browser can send a payment again,
 to another process. So a caller can pass a key. The transaction of the first call stores the key
-with a hash of the call and with the result.
+with the hashes of the call and with the result. The hashes cover the values of the arguments, and
+not their bytes (`values/equality.py`).
 
-For example, `pay(10)` with the key "k1" returns 7. A second `pay(10)` with "k1" does not run, and
-gets 7, too. `pay(20)` with "k1" gets KeyReused. All callers and commands share the same keys.
+For example, `pay(10)` with the key "k1" returns 7. A second `pay(10.0)` with "k1" does not run,
+and gets 7, too. `pay(20)` with "k1" gets KeyReused. All callers and commands share the same keys.
 
 After 24 hours, the key counts as new. The clock is the cluster's elapsed time, which advances only
 while a leader exists. A second record for each key is sorted by the time of expiry, so that
@@ -26,7 +27,7 @@ Invariants:
 from __future__ import annotations
 
 import math
-from hashlib import blake2b
+import operator
 from itertools import islice
 from typing import Final
 
@@ -40,7 +41,9 @@ from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, CommandOutcome, run_command
 from raftify.objects.store.jobs import TIME
 from raftify.objects.store.records import FRAMEWORK, Changes, Reader, after_prefix
-from raftify.objects.values.methods import encode_failure, essential_call
+from raftify.objects.values.equality import call_digests
+from raftify.objects.values.forms.basic import ANY
+from raftify.objects.values.methods import encode_failure, split_call
 
 #: Seconds of elapsed time for which a key is stored.
 KEY_SECONDS: Final = 24 * 3600.0
@@ -75,12 +78,12 @@ class _Answer(Struct, array_like=True):
     """What is stored for a key.
 
     Attributes:
-        digest: the hash of the call, without the arguments that have their default.
+        digests: the result of `call_digests`. A repetition has at least one of these hashes.
         expires: in seconds of elapsed time.
     """
 
     command: str
-    digest: bytes
+    digests: tuple[bytes, bytes]
     result: bytes
     expires: float
 
@@ -111,21 +114,24 @@ def run_with_key(
     """Like `run_command`, but return the stored result if the key was used before."""
     key, call = split_key(data)
     try:
-        digest = blake2b(essential_call(call), digest_size=16).digest()
+        name, arguments = split_call(call)
+        method = definition.commands.get(name)
+        digests = call_digests(name, method.arguments if method else ANY, arguments)
     except UnsupportedCommand as error:
         return _without_changes(encode_failure(error))
     records: dict[bytes, bytes | None] = {}
     if (stored := view.get(_ANSWERS + key)) is not None:
         earlier = _decode_answer(stored)
         if earlier.expires > context.elapsed:
-            return _without_changes(earlier.result if earlier.digest == digest else _reuse(earlier))
+            is_repetition = any(map(operator.eq, earlier.digests, digests))
+            return _without_changes(earlier.result if is_repetition else _reuse(earlier))
         # The key has expired, but is not deleted yet. The new answer replaces it.
         records[place := _EXPIRIES + TIME.pack(earlier.expires) + key] = None
         _count_large(view, records, -int(view.get(place) or 0))
     outcome = run_command(definition, view, call, context)
     if not outcome.is_final:
         return outcome
-    answer = _Answer(outcome.command, digest, outcome.result, context.elapsed + KEY_SECONDS)
+    answer = _Answer(outcome.command, digests, outcome.result, context.elapsed + KEY_SECONDS)
     large = len(answer.result) if len(answer.result) > _SMALL_RESULT_BYTES else 0
     if not _count_large(view, records, large):
         answer.result, large = _DROPPED, 0
@@ -160,9 +166,11 @@ def _reuse(earlier: _Answer) -> bytes:
     """Return the failure for a key that belongs to another call."""
     return encode_failure(
         KeyReused(
-            f"this key belongs to an earlier call of `{earlier.command}`, and this call has "
-            "another command or other arguments, so it had no effect. Use a new key for each "
-            "request, and create ids and timestamps in the command instead of passing them"
+            f"this key belongs to an earlier call of `{earlier.command}`, which has run. This call "
+            "has another command or other arguments, so it had no effect. If it repeats the same "
+            "request, keep the key, because another key would run the command a second time: pass "
+            "the first arguments again, and create ids and timestamps in the command. Only a "
+            "different request needs a different key"
         )
     )
 

@@ -2,6 +2,7 @@
 
 codec.py       encodes the values of one type hint
 methods.py     encodes the calls, results and exceptions of a method
+equality.py    hashes the arguments of a call by their values, for idempotency keys
 keys.py        encodes the keys of a table, in their order
 forms/         converts the values of a type hint to plain data and back
 limits.py      checks the limits of records, such as `Field(ge=0)`

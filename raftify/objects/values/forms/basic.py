@@ -181,6 +181,10 @@ class Form:
     def allow_default(self, value: object) -> None:
         """Let `value` pass the limits. pydantic also accepts a default that violates them."""
 
+    def part(self, position: int) -> Form:
+        """Return the form of an item of a container. A dict has its key at 0 and its value at 1."""
+        return ANY
+
     def wrong(self, value: object) -> Mismatch:
         """Return the error for a value of another type."""
         found = "None" if value is None else type(value).__name__
@@ -454,6 +458,9 @@ class _Container(Form):
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         return TypeLayout(self.kind, {str(n): position(part) for n, part in enumerate(self._parts)})
 
+    def part(self, position: int) -> Form:
+        return self._parts[min(position, len(self._parts) - 1)] if self._parts else ANY
+
 
 class ItemsForm(_Container):
     """A list, a set, a deque, or a tuple of any length."""
@@ -617,6 +624,10 @@ class UnionForm(Form):
     def allow_default(self, value: object) -> None:
         for form in self._members.values():
             form.allow_default(value)
+
+    def member_for(self, plain: Any) -> Form | None:
+        """Return the member that the wire of `plain` selects."""
+        return self._readers.get(wire_of(plain))
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         return TypeLayout(self.kind, {tag: position(form) for tag, form in self._members.items()})

@@ -257,7 +257,7 @@ class FieldsForm(Form):
         if unknown or not is_complete:
             self.has_read_other_fields = True
         if unknown and self.purpose is Purpose.ARGUMENT:
-            unknown -= {*_listed(plain, IGNORABLE)}
+            unknown -= {*listed(plain, IGNORABLE)}
             if unknown:
                 name = f".{min(map(str, unknown)):.60}"
                 raise Mismatch("this release does not have it").inside(name)
@@ -266,7 +266,7 @@ class FieldsForm(Form):
         if type(plain) is not dict:
             return False
         required = {a.stored_name for a in self.attributes if not a.factory and not a.is_optional}
-        return required <= plain.keys() and plain.keys() - _listed(plain, IGNORABLE) <= self._keys
+        return required <= plain.keys() and plain.keys() - listed(plain, IGNORABLE) <= self._keys
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         return TypeLayout(
@@ -423,7 +423,7 @@ class ModelForm(FieldsForm):
 
     def _given(self, plain: dict[Any, Any]) -> set[str]:
         """Return the names for `model_fields_set`: the fields in the map that are not unset."""
-        unset = _listed(plain, UNSET)
+        unset = listed(plain, UNSET)
         names = {n for n, s, _, _ in self._readers if s in plain and s not in unset}
         names.discard(EXTRA)
         return names
@@ -479,21 +479,7 @@ def _slots_of(owner: type) -> set[str]:
     }
 
 
-def without_defaults(plain: Any) -> Any:
-    """Return the plain data of arguments with sorted keys, and without fields at their default."""
-    if type(plain) is list:
-        return [*map(without_defaults, plain)]
-    if type(plain) is not dict:
-        return plain
-    omitted = {*_listed(plain, IGNORABLE), *_listed(plain, UNSET)}
-    # A dict of the user can also have the keys 0 and 1. In a class, they list other keys.
-    if omitted and omitted <= plain.keys():
-        marked = {*_listed(plain, IGNORABLE), IGNORABLE, UNSET}
-        plain = {key: value for key, value in plain.items() if key not in marked}
-    return {key: without_defaults(plain[key]) for key in sorted(plain, key=pack)}
-
-
-def _listed(plain: dict[Any, Any], key: int) -> Iterable[str]:
+def listed(plain: dict[Any, Any], key: int) -> Iterable[str]:
     """Return the names under `UNSET` or `IGNORABLE`. Invalid data from a caller gives no names."""
     names = plain.get(key)
     return {name for name in names if type(name) is str} if type(names) is list else ()
