@@ -24,11 +24,11 @@ import typing
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from inspect import get_annotations
 from types import FunctionType, UnionType
 from typing import Annotated, Any, ForwardRef, Literal, TypeVar, get_args, get_origin
 
 from raftify.errors import ConfigError
+from raftify.errors.arguments import annotated_names
 from raftify.objects.values.forms.aliases import annotate
 
 #: The value of each type variable of one class.
@@ -96,7 +96,7 @@ def in_subclass(hints: Mapping[str, Any], kind: Any, arguments: tuple[Any, ...])
     bindings = type_arguments(kind, arguments)
     # A typed dict has no bases at run time, and repeats their hints. So its oldest base counts.
     owners = [*reversed(bindings)] if hasattr(kind, "__required_keys__") else kind.__mro__
-    declaring = {name: base for base in reversed(owners) for name in _own_names(base)}
+    declaring = {name: base for base in reversed(owners) for name in annotated_names(base)}
     own_type = {typing.Self: kind[arguments] if arguments else kind}
     resolved = {}
     for name, hint in hints.items():
@@ -204,12 +204,3 @@ def _has_function(kind: type, function: object) -> bool:
     """Return True if `kind` itself has the wrapper of `function`."""
     wrappers = (value for value in vars(kind).values() if isinstance(value, FunctionType))
     return any(getattr(wrapper, "__wrapped__", None) is function for wrapper in wrappers)
-
-
-def _own_names(kind: type) -> list[str]:
-    """Return the names of the hints in the body of a class, without evaluating them."""
-    if sys.version_info >= (3, 14):
-        import annotationlib  # noqa: PLC0415 - new in this version
-
-        return [*annotationlib.get_annotations(kind, format=annotationlib.Format.FORWARDREF)]
-    return [*get_annotations(kind)]
