@@ -13,7 +13,7 @@ from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache
-from ipaddress import ip_address
+from ipaddress import ip_address, ip_interface, ip_network
 from itertools import islice
 from random import Random
 from types import NoneType, UnionType
@@ -33,7 +33,13 @@ from uuid import UUID
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import require_extra, signature_of
-from raftify.objects.values.forms.resolution import hints_of
+from raftify.objects.values.forms.resolution import (
+    Reference,
+    expand_alias,
+    hints_of,
+    in_subclass,
+    is_alias,
+)
 from raftify.objects.values.methods import Method
 
 #: The results of a run, by the names of their variables.
@@ -75,10 +81,13 @@ _PYDANTIC_VALUES: Final[dict[str, Sequence[Any]]] = {
     "FutureDate": [value.date() for value in _FUTURE],
     "EmailStr": ("a@example.org", "b@example.org"),
     "IPvAnyAddress": (ip_address("10.0.0.1"), ip_address("::1")),
+    "IPvAnyInterface": (ip_interface("10.0.0.1/8"), ip_interface("::1/64")),
+    "IPvAnyNetwork": (ip_network("10.0.0.0/8"), ip_network("2001:db8::/32")),
     "JsonValue": _VALUES[Any],
 }
 #: The arguments for a class of pydantic or of the standard library, by a pattern of its name.
 _TEXTS: Final[dict[str, Sequence[str | bytes]]] = {
+    "ByteSize": ("0", "1", "1024"),
     "SecretBytes": _VALUES[bytes],
     "(Any|AnyHttp|Http)?Url": ("https://example.org/", "http://example.org/a?b=c"),
     "(Any)?WebsocketUrl": ("wss://example.org/",),
@@ -227,8 +236,8 @@ class ArgumentGenerator:
             return self._of(random.choice(parts), limits, depth)
         if origin is Literal:
             return self._choose(hint, parts)
-        if inner := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None):
-            return self._of(inner, limits, depth)  # a NewType, or a `type` statement
+        if inner := _meaning(hint):
+            return self._of(inner, limits, depth)
         kind = NoneType if hint is None else origin or hint
         if kind in self._earlier and self._uses_pools and random.random() < 0.5:
             candidates = random.choice([*self._earlier[kind].values()])
@@ -237,7 +246,7 @@ class ArgumentGenerator:
             return self._choose(kind, [*kind])
         if kind in _VALUES:
             return self._choose((kind, *limits.items()), _scalars(kind, *limits.items()))
-        if (fields := _fields(kind)) is not None:
+        if (fields := _fields(kind, parts if hasattr(kind, "__parameters__") else ())) is not None:
             named = {
                 name: self._of(field, {}, depth + 1)
                 for name, (field, is_required) in fields.items()
@@ -304,22 +313,33 @@ def _parameters(method: Method) -> list[inspect.Parameter]:
     return [parameter.replace(annotation=hints[parameter.name]) for parameter in parameters]
 
 
+def _meaning(hint: Any) -> Any:
+    """Return the hint for which a `NewType` or an alias stands, or None."""
+    if isinstance(hint, Reference):
+        return hint.expand(hint.text)
+    if is_alias(get_origin(hint) or hint) and hint.__name__ not in _PYDANTIC_VALUES:
+        return expand_alias(hint, hint.__name__)
+    return getattr(hint, "__supertype__", None)
+
+
 @cache
-def _fields(kind: Any) -> dict[str, tuple[Any, bool]] | None:
+def _fields(kind: Any, arguments: tuple[Any, ...]) -> dict[str, tuple[Any, bool]] | None:
     """Return the hint of each keyword that creates a `kind`, and whether it is required."""
     if hasattr(kind, "model_fields"):
+        hints = in_subclass({n: f.annotation for n, f in kind.model_fields.items()}, kind, ())
         return {
             (field.validation_alias if isinstance(field.validation_alias, str) else name): (
-                Annotated[field.annotation, field],
+                Annotated[hints[name], field],
                 field.is_required(),
             )
             for name, field in kind.model_fields.items()
         }
     if is_typeddict(kind):
-        return {n: (hint, n in kind.__required_keys__) for n, hint in get_type_hints(kind).items()}
+        hints = in_subclass(get_type_hints(kind), kind, arguments)
+        return {name: (hint, name in kind.__required_keys__) for name, hint in hints.items()}
     if _field_names(kind) is None:
         return None
-    hints = get_type_hints(kind, include_extras=True)
+    hints = hints_of(kind, kind.__name__, arguments)
     return {
         name: (hints.get(name, Any), parameter.default is parameter.empty)
         for name, parameter in signature_of(kind).parameters.items()

@@ -11,7 +11,7 @@ from decimal import Decimal
 from enum import Enum
 from pathlib import Path
 from textwrap import dedent
-from typing import Annotated, Any, Literal, NamedTuple, NewType, TypedDict
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
 from uuid import UUID, uuid4
 
 import pydantic
@@ -19,6 +19,7 @@ import pytest
 from hypothesis import strategies as st
 from msgspec import Meta
 from pydantic import BaseModel, Field, SecretStr, field_validator
+from typing_extensions import TypeAliasType
 
 from raftify.errors import CommandFailed, ConfigError
 from raftify.objects.state.context import context
@@ -27,6 +28,7 @@ from raftify.objects.state.state import State, command, query
 from raftify.objects.state.table import Table
 from raftify.testing import CheckFailed, check
 
+T = TypeVar("T")
 UserId = NewType("UserId", int)
 
 
@@ -333,6 +335,12 @@ def taking(hint: Any) -> type[State]:
         pydantic.HttpUrl,
         pydantic.AnyUrl,
         pydantic.IPvAnyAddress,
+        pydantic.IPvAnyInterface,
+        pydantic.IPvAnyNetwork,
+        pydantic.ByteSize,
+        pydantic.JsonValue,
+        pydantic.conint(gt=1000, multiple_of=7),
+        pydantic.condecimal(gt=0, max_digits=4, decimal_places=2),
         pydantic.UUID4,
         Path,
     ],
@@ -342,15 +350,21 @@ def test_common_types_of_pydantic_are_generated(hint: Any) -> None:
     check(taking(pydantic.create_model("Model", value=(hint, ...))), seeds=1)
 
 
-@pytest.mark.parametrize(
-    "hint",
-    [
-        pydantic.conint(gt=1000, multiple_of=7),
-        pydantic.condecimal(gt=0, max_digits=4, decimal_places=2),
-    ],
-)
-def test_types_whose_checks_need_a_model_are_generated(hint: Any) -> None:
-    check(taking(pydantic.create_model("Model", value=(hint, ...))), seeds=1)
+@dataclass
+class Held(Generic[T]):
+    value: T
+
+
+class HeldColor(Held[Color]):
+    pass
+
+
+Rows = TypeAliasType("Rows", "list[Rows] | int")
+
+
+@pytest.mark.parametrize("hint", [Held[Point], HeldColor, Rows])
+def test_generic_and_recursive_types_are_generated(hint: Any) -> None:
+    check(taking(hint), seeds=1)
 
 
 def test_a_type_without_valid_values_ends_the_first_seed() -> None:
