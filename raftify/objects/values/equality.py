@@ -49,7 +49,7 @@ from raftify.objects.values.forms.basic import (
     split_pairs,
     wire_of,
 )
-from raftify.objects.values.forms.budget import ArgumentBudget, OverBudget
+from raftify.objects.values.forms.budget import BUDGET, ArgumentBudget, OverBudget
 from raftify.objects.values.forms.classes import IGNORABLE, MISSING, UNSET, FieldsForm, listed
 from raftify.objects.values.forms.scalars import Extension
 
@@ -68,8 +68,8 @@ def call_digests(name: str, form: Form, arguments: bytes | Raw) -> tuple[bytes, 
     """
     try:
         plain = unpack(arguments, ArgumentBudget())
-        complete = _Hasher(omits_defaults=False).value(form, plain, 0)
-        chosen = _Hasher(omits_defaults=True).value(form, plain, 0)
+        complete = _Hasher(omits_defaults=False).run(form, plain)
+        chosen = _Hasher(omits_defaults=True).run(form, plain)
     except (Mismatch, OverBudget, RecursionError) as error:
         raise UnsupportedCommand(f"the arguments of the call are not valid: {error}") from None
     return _digest(name, [complete]), _digest(name, [chosen])
@@ -80,6 +80,13 @@ class _Hasher:
 
     def __init__(self, *, omits_defaults: bool) -> None:
         self._omits_defaults = omits_defaults
+
+    def run(self, form: Form, plain: Any) -> bytes:
+        token = BUDGET.set(ArgumentBudget())  # `ANY.read` checks numbers and times with it
+        try:
+            return self.value(form, plain, 0)
+        finally:
+            BUDGET.reset(token)
 
     def value(self, form: Form, plain: Any, depth: int) -> bytes:
         if type(plain) is str:
@@ -155,10 +162,8 @@ def _scalar(plain: Any, wire: object) -> bytes:
 
 def _number(number: float | Decimal) -> bytes:
     """Return a number as a float if that is exact, and otherwise as its significant digits."""
-    if isinstance(number, Decimal):
-        ArgumentBudget().check_decimal(number)
-        if number.is_nan():
-            number = math.nan
+    if isinstance(number, Decimal) and number.is_nan():
+        number = math.nan
     with suppress(OverflowError):
         rounded = float(number)
         if math.isnan(rounded):
