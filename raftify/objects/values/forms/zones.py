@@ -10,11 +10,15 @@ returns with a `StoredZone`, which has the stored offset.
 
 The first byte of a zone is its kind:
 
-    u                  `UTC`
-    o OFFSET           a `timezone`
-    n OFFSET NAME      a `timezone` with a name
-    p OFFSET           an offset that pydantic has parsed
-    z KEY SPACE OFFSET a `ZoneInfo`. The offset is missing if a `time` has none
+    u                    `UTC`
+    o OFFSET             a `timezone`
+    n OFFSET NAME        a `timezone` with a name
+    p OFFSET             an offset that pydantic has parsed
+    z KEY SPACE OFFSETS  a `ZoneInfo`
+
+A local time that the clocks skip or repeat has two offsets, one for each `fold`. Both are stored,
+because `==` uses both: otherwise the skipped 02:00 and the real 03:00 would become one key of a
+dict. A `time` has no offset, unless that of its zone is fixed.
 
 Invariants:
 
@@ -32,6 +36,7 @@ import sys
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
 from struct import Struct
 from typing import Any, Final
+from weakref import WeakValueDictionary
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from raftify.errors import ConfigError
@@ -44,6 +49,9 @@ _DAY: Final = timedelta(days=1)
 #: path or into the name of a module of `tzdata`. So names such as "__init__" are refused.
 _ZONE_KEY: Final = re.compile(r"(?!.*__)[\w+-]{1,40}(/[\w+-]{1,40}){0,3}", re.ASCII)
 
+#: The offsets of a local time for `fold` 0 and 1.
+_Offsets = tuple[timedelta | None, timedelta | None]
+
 
 class StoredZone(tzinfo):
     """Replaces a `ZoneInfo` that this system lacks, or for which it has other rules.
@@ -54,10 +62,10 @@ class StoredZone(tzinfo):
         local: the stored time without its zone. It is None for a `time`, which has no date.
     """
 
-    def __init__(self, key: str, local: datetime | None, offset: timedelta | None) -> None:
+    def __init__(self, key: str, local: datetime | None, offsets: _Offsets) -> None:
         self.key = key
         self._local = local
-        self._offset = offset
+        self._offsets = offsets
 
     def __repr__(self) -> str:
         return f"StoredZone({self.key!r})"
@@ -66,10 +74,12 @@ class StoredZone(tzinfo):
         return self.key
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return StoredZone, (self.key, self._local, self._offset)
+        return _stored_zone, (self.key, self._local, self._offsets)
 
     def utcoffset(self, moment: datetime | None, /) -> timedelta | None:
-        return self._offset if self._is_stored(moment) else self._rules().utcoffset(moment)
+        if not self._is_stored(moment):
+            return self._rules().utcoffset(moment)
+        return self._offsets[0 if moment is None else moment.fold]
 
     def dst(self, moment: datetime | None, /) -> timedelta | None:
         # None means "unknown".
@@ -78,14 +88,14 @@ class StoredZone(tzinfo):
     def tzname(self, moment: datetime | None, /) -> str | None:
         if not self._is_stored(moment):
             return self._rules().tzname(moment)
-        return None if self._offset is None else timezone(self._offset).tzname(None)
+        offset = self.utcoffset(moment)
+        return None if offset is None else timezone(offset).tzname(None)
 
     def fromutc(self, moment: datetime, /) -> datetime:
         rules = self._rules()
         return rules.fromutc(moment.replace(tzinfo=rules))
 
     def _is_stored(self, moment: datetime | None) -> bool:
-        # This comparison omits `fold`, because `==` and `hash` also ask for the other one.
         return self._local == (None if moment is None else moment.replace(tzinfo=None))
 
     def _rules(self) -> ZoneInfo:
@@ -96,6 +106,15 @@ class StoredZone(tzinfo):
                 "it: install the package tzdata, or call `astimezone(UTC)` first"
             )
         return rules
+
+
+#: Equal zones must be one object. Python regards a skipped or repeated time as different from each
+#: time with another `tzinfo`.
+_STORED_ZONES: Final = WeakValueDictionary[object, StoredZone]()
+
+
+def _stored_zone(key: str, local: datetime | None, offsets: _Offsets) -> StoredZone:
+    return _STORED_ZONES.setdefault((key, local, offsets), StoredZone(key, local, offsets))
 
 
 class _PydanticName(str):
@@ -117,6 +136,14 @@ def _pydantic_zone() -> Any:
     return getattr(sys.modules.get("pydantic_core"), "TzInfo", None)
 
 
+def _offsets_at(zone: tzinfo, moment: datetime | None) -> _Offsets:
+    offset = zone.utcoffset(moment)
+    if moment is None:
+        return offset, offset
+    other = zone.utcoffset(moment.replace(fold=1 - moment.fold))
+    return (other, offset) if moment.fold else (offset, other)
+
+
 def _pack_offset(offset: timedelta | None) -> bytes:
     return b"" if offset is None else _OFFSET.pack(offset // _MICROSECOND)
 
@@ -136,7 +163,9 @@ def pack_zone(value: time | datetime) -> bytes:
     if zone is UTC:
         return b"u"
     if type(zone) in (ZoneInfo, StoredZone) and _ZONE_KEY.fullmatch(zone.key or ""):
-        return b"z%b %b" % (zone.key.encode(), _pack_offset(value.utcoffset()))
+        first, second = _offsets_at(zone, None if isinstance(value, time) else value)
+        data = b"z%b %b" % (zone.key.encode(), _pack_offset(first))
+        return data if first == second else data + _pack_offset(second)
     if type(zone) is timezone:
         offset, *names = zone.__getinitargs__()  # type: ignore[attr-defined] # for pickle
         if not names:
@@ -172,15 +201,16 @@ def unpack_zone(data: bytes, local: datetime | None) -> tzinfo | None:
 
 
 def _unpack_named_zone(data: bytes, local: datetime | None) -> tzinfo:
-    name, _, packed_offset = data.partition(b" ")
+    name, _, packed = data.partition(b" ")
     key = name.decode()
-    if not _ZONE_KEY.fullmatch(key) or (local is not None and not packed_offset):
+    if not _ZONE_KEY.fullmatch(key) or (local is not None and not packed):
         raise ValueError("the time zone is invalid")
-    offset = _unpack_offset(packed_offset) if packed_offset else None
+    first = _unpack_offset(packed[:8]) if packed else None
+    second = _unpack_offset(packed[8:]) if packed[8:] else first
     rules = _find_zone(key)
-    if rules is not None and rules.utcoffset(local) == offset:
+    if rules is not None and _offsets_at(rules, local) == (first, second):
         return rules
-    return StoredZone(key, local, offset)
+    return _stored_zone(key, local, (first, second))
 
 
 def _pydantic_offset(offset: timedelta) -> tzinfo:
