@@ -147,7 +147,7 @@ def _is_list_of_fields(value: Any, plain: Any) -> bool:
     This distinguishes these markers from the keys 0 and 1 of a user's dict.
     """
     is_list = type(plain) is dict and type(value) is list and bool(value)
-    return is_list and all(type(name) is str and name in plain for name in value)
+    return is_list and all(type(name) is str and name.partition(".")[0] in plain for name in value)
 
 
 def _scalar(value: Any) -> Any:

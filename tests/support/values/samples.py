@@ -58,6 +58,11 @@ class Taxed:
         self.price *= 2
 
 
+@dataclass(slots=True)
+class Empty:
+    pass
+
+
 @dataclass(frozen=True)
 class Point:
     x: float
@@ -188,6 +193,7 @@ EXACT: list[tuple[Any, Any]] = [
     (Mapping[UserId, Annotated[Nested, "note"]], {1: [2]}),
     (list[Path | IPv4Address | IPv6Address], [Path("/a"), IPv4Address(1), IPv6Address(1)]),
     (Taxed, Taxed(1)),
+    (Empty, Empty()),
     (Tree, Tree([Tree(next=Tree())])),
     (Page[Pair], Page([Pair("a")])),
     (AccountPage, AccountPage([Account(1)])),

@@ -67,7 +67,7 @@ from raftify.objects.values.forms.scalars import Extension
 
 MISSING: Final[Any] = object()
 #: A key of the map that is not a field. It lists the fields of a pydantic model that are not in
-#: `model_fields_set`.
+#: `model_fields_set`. An extra value is listed as `EXTRA`, a dot and its name.
 UNSET: Final = 0
 #: Another such key. It lists the fields of an argument that have their default. A leader that lacks
 #: one of these fields can ignore it.
@@ -320,7 +320,8 @@ class DataclassForm(FieldsForm):
     def __init__(self, owner: Any, purpose: Purpose) -> None:
         super().__init__(owner, purpose)
         self.types = (owner,)
-        self._has_slots = any(vars(base).get("__slots__") for base in owner.__mro__)
+        # A class with empty `__slots__` has no `__dict__` either.
+        self._has_slots = not owner.__dictoffset__ or bool(_slots_of(owner))
         # A field with `init=False` can have its default only in the class.
         self._reads_attributes = self._has_slots or not all(field.init for field in fields(owner))
         # Optimized: `setattr` is faster, but would run a `__setattr__` of the class.
@@ -410,6 +411,8 @@ class ModelForm(FieldsForm):
         plain = super().write(value, depth)
         given = value.__pydantic_fields_set__
         unset = [a.stored_name for a in self._sorted if a.name not in given and a.name != EXTRA]
+        if extra := value.__pydantic_extra__:
+            unset += [f"{EXTRA}.{name}" for name in extra if name not in given]
         if unset:
             plain[UNSET] = unset
             if self.purpose is Purpose.ARGUMENT:
@@ -431,8 +434,10 @@ class ModelForm(FieldsForm):
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         instance = object.__new__(self.owner)
         extra = values.pop(EXTRA, None)
-        given = self._given(plain).union(extra or ())
+        given = self._given(plain)
         if extra:
+            unset = listed(plain, UNSET)
+            given.update(name for name in extra if f"{EXTRA}.{name}" not in unset)
             self._adopt(extra, values, plain)
         _set(instance, "__dict__", values)
         _set(instance, "__pydantic_fields_set__", given)
