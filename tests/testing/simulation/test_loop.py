@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -95,6 +96,20 @@ def test_a_killed_process_runs_no_finally_and_no_except() -> None:
 
     run(main)
     assert at_the_end == ["step"] * 3
+
+
+def test_a_task_with_a_new_context_is_killed_with_its_process() -> None:
+    log: list[str] = []
+
+    async def main(loop: SimulatedLoop) -> None:
+        process = loop.process("p")
+        process.run(lambda: loop.create_task(log_every_exit(log), context=contextvars.Context()))
+        await asyncio.sleep(2.5)
+        loop.kill(process)
+        await asyncio.sleep(10)
+        assert log == ["step"] * 3
+
+    run(main)
 
 
 def test_a_process_that_kills_itself_runs_until_its_next_await() -> None:
