@@ -35,6 +35,7 @@ EXCEPTIONS = {
     (Raft, "request"): "the fault runs of replicated objects use it",
     (Raft, "leadership"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "request"): "the fault runs of replicated objects use it",
+    (RaftServiceClient, "require_program"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "stream"): "the simulated watches in tests/objects call it",
     (RaftServiceClient, "check_streams"): "the simulated watches in tests/objects call it",
     (Raft, "storage"): "the checks read the storage through the simulator",
