@@ -54,6 +54,8 @@ from raftify.objects.values.forms.classes import IGNORABLE, MISSING, UNSET, Fiel
 from raftify.objects.values.forms.scalars import Extension
 
 _NUMBERS: Final = (int, float, Extension.LARGE_INT, Extension.DECIMAL)
+#: A float represents each integer up to this one exactly.
+_MAX_EXACT_INT: Final = 1 << 53
 _TIMES: Final = (Extension.TIME, Extension.DATETIME)
 
 
@@ -68,8 +70,9 @@ def call_digests(name: str, form: Form, arguments: bytes | Raw) -> tuple[bytes, 
     """
     try:
         plain = unpack(arguments, ArgumentBudget())
-        complete = _Hasher(omits_defaults=False).run(form, plain)
-        chosen = _Hasher(omits_defaults=True).run(form, plain)
+        hasher = _Hasher(omits_defaults=False)
+        complete = hasher.run(form, plain)
+        chosen = _Hasher(omits_defaults=True).run(form, plain) if hasher.has_defaults else complete
     except (Mismatch, OverBudget, RecursionError) as error:
         raise UnsupportedCommand(f"the arguments of the call are not valid: {error}") from None
     return _digest(name, [complete]), _digest(name, [chosen])
@@ -80,6 +83,8 @@ class _Hasher:
 
     def __init__(self, *, omits_defaults: bool) -> None:
         self._omits_defaults = omits_defaults
+        #: True after a map that lists fields under `IGNORABLE`.
+        self.has_defaults = False
 
     def run(self, form: Form, plain: Any) -> bytes:
         token = BUDGET.set(ArgumentBudget())  # `ANY.read` checks numbers and times with it
@@ -89,11 +94,14 @@ class _Hasher:
             BUDGET.reset(token)
 
     def value(self, form: Form, plain: Any, depth: int) -> bytes:
+        # Optimized: the most frequent values need no form.
         if type(plain) is str:
             return pack(plain)
+        if type(plain) is int and abs(plain) <= _MAX_EXACT_INT:
+            return pack(float(plain))
         form, wire = form.unwrap(), wire_of(plain)
         if isinstance(form, UnionForm):
-            plain = _without_enum(form, plain)
+            plain = _without_subclass(form, plain)
             wire = wire_of(plain)
             form = (form.member_for(plain) or ANY).unwrap()
         if isinstance(wire, bytes):
@@ -109,6 +117,7 @@ class _Hasher:
 
     def _fields(self, form: FieldsForm, plain: dict[Any, Any], depth: int) -> bytes:
         known = {attribute.stored_name: attribute for attribute in form.attributes}
+        self.has_defaults |= IGNORABLE in plain
         ignorable = listed(plain, IGNORABLE) if self._omits_defaults else ()
         fields = []
         for name, item in plain.items():
@@ -133,12 +142,14 @@ class _Hasher:
         return _digest("list", sorted(items) if form.kind in ("set", "frozenset") else items)
 
 
-def _without_enum(union: UnionForm, plain: Any) -> Any:
-    """Return the value of a member of a `StrEnum` or an `IntEnum`, if the union allows that, too.
+def _without_subclass(union: UnionForm, plain: Any) -> Any:
+    """Return a `ByteSize` or a member of a `StrEnum` as its plain value, if the union allows both.
 
     With pydantic's `use_enum_values`, a field has the member as its default, and else the value.
     """
     form = union.member_for(plain)
+    if form is not None and form.kind == "ByteSize":
+        return int(form.unwrap().read(plain, 0))
     if form is not None and form.kind == "enum":
         with suppress(Mismatch):
             member = form.unwrap().read(plain, 0)

@@ -276,14 +276,14 @@ def _part_of_enum(kind: type[Enum], place: str) -> _Part:
     return part
 
 
-def _part_of_named_tuple(kind: Any, place: str) -> _Part:
+def _part_of_named_tuple(kind: Any, arguments: tuple[Any, ...], place: str) -> _Part:
     """Return the codec of a named tuple. Raise ConfigError if it is not compared like a tuple."""
     if kind.__lt__ is not tuple.__lt__ or kind.__eq__ is not tuple.__eq__:
         raise ConfigError(
             f"{place} has keys of the type {kind.__name__}, but a table compares them item by "
             "item: remove `__lt__` and `__eq__`, and order the fields as they should be sorted"
         )
-    hints = hints_of(kind, place)
+    hints = hints_of(kind, place, arguments)
     fields = {name: hints.get(name, Any) for name in kind._fields}
     names = [split_alias(field, name, place)[1] for name, field in fields.items()]
     return _tuple_part(kind, [_part_of(field, place) for field in fields.values()], names)
@@ -297,12 +297,14 @@ def _part_of(declared: Any, place: str) -> _Part:
         return _tuple_part(tuple, [_part_of(argument, place) for argument in arguments])
     if get_origin(hint) is Literal and len({*map(type, arguments)}) == 1:
         return _part_of(type(arguments[0]), place)._replace(literals=arguments)
+    if hasattr(get_origin(hint), "_fields"):  # a generic named tuple
+        return _part_of_named_tuple(get_origin(hint), arguments, place)
     if isinstance(hint, type):
         hint = real_class(hint)
         if (part := _SIMPLE.get(hint.__name__)) and part.kind is hint:
             return part
         if issubclass(hint, tuple) and hasattr(hint, "_fields") and hint._fields:
-            return _part_of_named_tuple(hint, place)
+            return _part_of_named_tuple(hint, (), place)
         if issubclass(hint, Enum) and not issubclass(hint, Flag):
             return _part_of_enum(hint, place)
     raise ConfigError(

@@ -71,6 +71,9 @@ from raftify.objects.values.forms.pydantic_types import (
     CheckedForm,
     check_supported,
     checks_in,
+    is_encoded_text,
+    pydantic_name,
+    recursive_model,
     value_hint,
 )
 from raftify.objects.values.forms.resolution import (
@@ -178,10 +181,12 @@ class FormBuilder:
 
     def _with_checks(self, form: Form, hint: Any, notes: tuple[Any, ...], place: str) -> Form:
         """Return `form` with the limits and the other checks in `notes` that this purpose needs."""
-        if limits := [*limits_in(notes)]:
-            self.has_limits = True
         # A pydantic class runs the checks of its fields.
         needs_checks = not hasattr(self._owner, "__pydantic_validator__")
+        if not needs_checks and any(map(is_encoded_text, notes)):
+            return form  # its limits can be those of the encoded text, and not of the value
+        if limits := [*limits_in(notes)]:
+            self.has_limits = True
         if (
             self.purpose is Purpose.ARGUMENT
             and needs_checks
@@ -192,6 +197,7 @@ class FormBuilder:
 
     def _single(self, hint: Any, place: str) -> Form:
         """Return the form of a hint that is not a union."""
+        hint = recursive_model(hint, self._owner) or hint
         kind, arguments = get_origin(hint) or hint, get_args(hint)
         if kind is Any or kind is object:
             return ANY
@@ -328,6 +334,8 @@ def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]
         ]
     else:
         yield _Option(NoneType if hint in (None, typing.NoReturn, typing.Never) else hint, notes)
+        if pydantic_name(hint) == "ByteSize":  # a default or a sum is a plain `int`
+            yield _Option(int, notes)
         return
     for part in inner:
         yield from _options(part, notes, place)

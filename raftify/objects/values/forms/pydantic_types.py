@@ -79,7 +79,7 @@ _CHECKS: Final = (
 )
 #: Attributes of metadata that can change a value. `func` is that of a validator.
 _CHANGES: Final = ("func", "strip_whitespace", "to_lower", "to_upper")
-_ENCODINGS: Final = ("Json", "EncodedStr", "EncodedBytes")
+_EXTRA: Final = "__pydantic_extra__"
 
 
 def pydantic_name(hint: Any) -> str:
@@ -94,6 +94,25 @@ def value_hint(hint: Any) -> tuple[Any, tuple[Any, ...]] | None:
     if name not in _VALUE_HINTS:
         return None
     return _VALUE_HINTS[name], ((hint,) if name in _CHECKED_HINTS else ())
+
+
+def recursive_model(hint: Any, owner: Any) -> type | None:
+    """Return the class for a placeholder in a field of the model `owner`, and None for a type.
+
+    pydantic leaves such a placeholder if a generic model contains itself, as in `Tree[T]`.
+    """
+    if pydantic_name(type(hint)) != "PydanticRecursiveRef":
+        return None
+    definitions = getattr(owner, "__pydantic_core_schema__", {}).get("definitions", ())
+    schema = next((each for each in definitions if each["ref"] == hint.type_ref), None)
+    while schema and "cls" not in schema:  # a validator of the model
+        schema = schema.get("schema")
+    return schema["cls"] if schema else None
+
+
+def is_encoded_text(note: Any) -> bool:
+    """Return True for the metadata of a type such as `Base64Str` or `Base64Bytes`."""
+    return any(pydantic_name(kind) in ("EncodedStr", "EncodedBytes") for kind in type(note).__mro__)
 
 
 def check_supported(hint: Any, notes: tuple[Any, ...], place: str, *, is_argument: bool) -> None:
@@ -161,11 +180,9 @@ class ModelCheck:
         """Raise ValueError if pydantic refuses `values`, which have the names of the fields."""
         if repeated := extra.keys() & {*self._owner.__pydantic_fields__, *self._aliases.values()}:
             raise ValueError(f"the extra value {min(repeated)} has the name of a field")
-        given = dict(extra)
+        given = self._encoded(_EXTRA, dict(extra))
         for name, value in values.items():
-            encoder = self._encoders.get(name)
-            encoded = encoder.dump_python(value, round_trip=True) if encoder else value
-            given[self._aliases.get(name, name)] = encoded
+            given[self._aliases.get(name, name)] = self._encoded(name, value)
         is_root = getattr(self._owner, "__pydantic_root_model__", False)
         try:
             self._owner.__pydantic_validator__.validate_python(
@@ -176,6 +193,10 @@ class ModelCheck:
             )
         except ValueError as error:
             raise ValueError(_describe(error)) from None
+
+    def _encoded(self, name: str, value: Any) -> Any:
+        encoder = self._encoders.get(name)
+        return encoder.dump_python(value, round_trip=True) if encoder else value
 
     @cached_property
     def _aliases(self) -> dict[str, str]:
@@ -197,6 +218,9 @@ class ModelCheck:
         """A `TypeAdapter` for each field whose input is decoded, such as a `Base64Str`."""
         fields = self._owner.__pydantic_fields__
         hints = {name: annotate(f.annotation, f.metadata) for name, f in fields.items()}
+        if getattr(self._owner, "model_config", {}).get("extra") == "allow":
+            with suppress(ConfigError):  # pydantic also finds the local names of a function
+                hints[_EXTRA] = hints_of(self._owner, "").get(_EXTRA)
         return {
             name: sys.modules["pydantic"].TypeAdapter(hint)
             for name, hint in hints.items()
@@ -205,7 +229,7 @@ class ModelCheck:
 
 
 def _is_encoding(part: Any) -> bool:
-    return any(pydantic_name(kind) in _ENCODINGS for kind in (part, *type(part).__mro__))
+    return is_encoded_text(part) or "Json" in (pydantic_name(part), pydantic_name(type(part)))
 
 
 def _validated_parts(hint: Any, seen: list[Any]) -> Iterator[Any]:
