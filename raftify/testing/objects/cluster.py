@@ -197,7 +197,7 @@ class MemoryCluster:
                     member = self._loop.submit(_start(kind, self.clock, self._loop)).result()
                     self._members[kind] = _OnLoop(member, self._loop)
         # The member has a copy of its definition, which shares the methods with the original.
-        if self._members[kind]._definition.commands is not caller._definition.commands:
+        if self._members[kind]._definition.commands is not definition_of(kind).commands:
             raise caller._definition.reloaded()
         return self._members[kind]
 
