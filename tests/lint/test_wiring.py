@@ -46,6 +46,12 @@ def test_raw_node_is_the_only_entry_point_of_the_core() -> None:
     assert [use for use in found if not use[0].startswith(("core/", "testing/"))] == []
 
 
+def called_name(call: ast.Call) -> str:
+    """Return the name that `call` calls, at once or later through `partial`."""
+    name = ast.unparse(call.func)
+    return ast.unparse(call.args[0]) if name == "partial" else name
+
+
 def test_raft_node_creates_all_parts() -> None:
     """A part is a class that receives the `NodeContext`, or that `RaftNode` creates."""
     nodes = list(syntax("raft/node"))
@@ -53,7 +59,7 @@ def test_raft_node_creates_all_parts() -> None:
     created = {
         (path, name)
         for path, node in nodes
-        if isinstance(node, ast.Call) and (name := ast.unparse(node.func)) in classes
+        if isinstance(node, ast.Call) and (name := called_name(node)) in classes
     }
     parts = {name for name, node in classes.items() if "context: NodeContext" in ast.unparse(node)}
     parts |= {name for path, name in created if path == "raft/node/node.py"}
