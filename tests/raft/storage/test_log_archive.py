@@ -15,6 +15,7 @@ from raftify.errors import (
     StorageError,
     StorageFull,
     StorageIdentityMismatch,
+    Unavailable,
 )
 from raftify.raft.storage import backend
 from raftify.raft.storage.backend import DiskFile, LocalDirectory
@@ -77,14 +78,20 @@ def test_archived_entries_are_not_written_again(tmp_path: Path) -> None:
     assert len([*tmp_path.iterdir()]) == 2
 
 
-def test_reader_continues_after_a_gap(tmp_path: Path) -> None:
+def test_reader_skips_a_gap_only_on_request(tmp_path: Path) -> None:
     """A node that received a snapshot never had the entries that it covers."""
     archive = open_archive(tmp_path)
     archive.append(make_entries(2, 5))
     archive.append(make_entries(50, 55))
     with pytest.raises(ConfigError, match="high"):
         next(ArchiveReader(tmp_path).entries(3, -1))
-    found = [entry.index for entry in ArchiveReader(tmp_path).entries(3, 52)]
+    reader = ArchiveReader(tmp_path)
+    for low, high in ((3, 52), (3, 6), (49, 52), (10, 20)):
+        with pytest.raises(Unavailable, match="entries 5 to 49"):
+            next(reader.entries(low, high))
+    assert [entry.index for entry in reader.entries(0, 5)] == [2, 3, 4]
+    assert [entry.index for entry in reader.entries(50, 52)] == [50, 51]
+    found = [entry.index for entry in reader.entries(3, 52, skip_gaps=True)]
     assert found == [3, 4, 50, 51]
 
 

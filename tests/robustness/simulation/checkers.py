@@ -350,7 +350,7 @@ def _archived_entries(node: SimulatedNode) -> Iterator[Entry]:
         reader = ArchiveReader(folder)
     except NotALogDirectory:
         return
-    yield from reader.entries(0, reader.last_index + 1)
+    yield from reader.entries(0, reader.last_index + 1, skip_gaps=True)
 
 
 class RemovalChecker(Observer):

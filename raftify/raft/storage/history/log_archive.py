@@ -34,6 +34,7 @@ import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 from typing import BinaryIO, Final
 
@@ -45,8 +46,9 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
     StorageIdentityMismatch,
+    Unavailable,
 )
-from raftify.errors.arguments import check_int, user_path
+from raftify.errors.arguments import check_bool, check_int, user_path
 from raftify.raft.storage.backend import ARCHIVE_NAMES, Directory, LocalDirectory, os_errors
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.raft.wire.codec import decode_entry, encode_entry
@@ -217,22 +219,38 @@ class ArchiveReader:
         """Return the node that the entries belong to."""
         return read_owner(self.segments[-1])
 
-    def entries(self, low: int, high: int) -> Iterator[Entry]:
+    def entries(self, low: int, high: int, *, skip_gaps: bool = False) -> Iterator[Entry]:
         """Yield the archived entries of `[low, high)` in order.
 
-        There can be gaps: a node that received a snapshot never had the entries that it covers.
+        The range is limited to the entries from `first_index` to `last_index`.
+
+        Args:
+            skip_gaps: continue after missing entries. A node that received a snapshot never had
+                the entries that it covers.
 
         Raises:
-            ConfigError: `low` or `high` is not an index.
+            ConfigError: an argument is invalid.
+            Unavailable: the range has a gap, and `skip_gaps` is False. No entry was yielded.
             StorageCorrupted: a file is corrupted. The entries yielded before are correct.
         """
         check_int("low", low)
         check_int("high", high)
+        if not check_bool("skip_gaps", skip_gaps):
+            self._check_no_gap(low, high)
         for segment in self.segments:
             if segment.last_index >= low and segment.first_index < high:
                 for entry in _read(segment):
                     if low <= entry.index < high:
                         yield entry
+
+    def _check_no_gap(self, low: int, high: int) -> None:
+        for before, after in pairwise(self.segments):
+            first_missing = before.last_index + 1
+            if max(first_missing, low) < min(after.first_index, high):
+                raise Unavailable(
+                    f"the archive lacks the entries {first_missing} to {after.first_index - 1}: "
+                    "read them from the archive of another node, or pass skip_gaps=True"
+                )
 
 
 def find_segments(directory: Directory) -> list[Segment]:

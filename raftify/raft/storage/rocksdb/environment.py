@@ -23,6 +23,7 @@ Invariants:
 - A read transaction sees only synced transactions.
 - After a failed commit, all writes of this object fail, and readers see the state before that
   commit. The commit may still be on the disk, and then appears when the database is opened again.
+- A database that has lost synced transactions does not open for writing (`last_synced.py`).
 - Only one read transaction is open at a time, because readers can share `_before_write`.
 """
 
@@ -41,6 +42,7 @@ import rocksdict
 from raftify.errors import StorageCorrupted, StorageError, StorageFull, StorageLocked
 from raftify.raft.storage.backend import RECOVERY_HINT, StorageSpace, disk_space
 from raftify.raft.storage.records import format as schema
+from raftify.raft.storage.rocksdb.last_synced import LastSynced
 
 _LOG_PREFIX: Final = b"l"
 _META_PREFIX: Final = b"m"
@@ -79,7 +81,9 @@ class RocksEnvironment:
         #: An iterator with the state before the current commit. It is set from the start of a
         #: commit until its sync has succeeded, so it stays set after a failure.
         self._before_write: rocksdict.RdictIter | None = None
-        with self._translate_errors("open"):
+        #: None if the database is read-only.
+        self._last_synced: LastSynced | None = None
+        with self._translate_errors("open"), contextlib.ExitStack() as on_error:
             self._db = rocksdict.Rdict(
                 str(path if readonly_at is None else readonly_at),
                 _options(create=create),
@@ -89,7 +93,13 @@ class RocksEnvironment:
                     else rocksdict.AccessType.read_only()
                 ),
             )
+            on_error.callback(self._db.close)
             self._txn_id, self._block_count = _unpack_counts(self._db.get(_COUNTS_KEY), path)
+            if readonly_at is None:
+                self._last_synced = LastSynced(path)
+                on_error.callback(self._last_synced.close)
+                self._last_synced.check(self._txn_id)
+            on_error.pop_all()
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[ReadTransaction]:
@@ -143,6 +153,8 @@ class RocksEnvironment:
             self._db.flush_wal(sync=True)
         self._before_write = None
         self._txn_id, self._block_count = txn_id, block_count
+        if self._last_synced is not None:
+            self._last_synced.record(txn_id)
 
     def last_txn_id(self) -> int:
         return self._txn_id
@@ -174,6 +186,8 @@ class RocksEnvironment:
         """Close the database, after a read transaction on another thread has ended."""
         with self._read_lock, self._translate_errors("close"):
             self._before_write = None
+            if self._last_synced is not None:
+                self._last_synced.close()
             self._db.close()
 
     @contextlib.contextmanager

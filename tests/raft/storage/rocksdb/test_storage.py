@@ -212,3 +212,34 @@ def test_writes_are_rejected_after_a_failed_write(tmp_path: Path) -> None:
     storage.write(WriteBatch(entries=make_entries(12, 20)))
     assert storage.last_index() == 19
     storage.close()
+
+
+@pytest.mark.parametrize("kept_share", [0, 0.5, 0.999, None])
+def test_lost_writes_of_the_write_ahead_log_are_detected(
+    tmp_path: Path, kept_share: float | None
+) -> None:
+    """RocksDB itself takes the end of the file for an unfinished write. None deletes the file."""
+    storage = make_store(tmp_path / "valid")
+    shutil.copytree(tmp_path / "valid", tmp_path / "killed")
+    storage.close()
+    [log] = (tmp_path / "killed" / "log.rocksdb").glob("*.log")
+    if kept_share is None:
+        log.unlink()
+    else:
+        data = log.read_bytes()
+        log.write_bytes(data[: int(len(data) * kept_share)])
+    for _ in range(2):  # the first attempt must not accept the loss
+        with pytest.raises(StorageCorrupted, match="has lost"):
+            RocksDbStorage.create(tmp_path / "killed")
+    (tmp_path / "killed" / "log.rocksdb" / "LAST_SYNCED").unlink()
+    RocksDbStorage.create(tmp_path / "killed").close()
+
+
+@pytest.mark.parametrize("content", [b"", b"\xff" * 5, b"\xff" * 12])
+def test_an_incomplete_file_last_synced_is_no_error(tmp_path: Path, content: bytes) -> None:
+    """The file is not synced, so a power failure can leave any content."""
+    make_store(tmp_path).close()
+    (tmp_path / "log.rocksdb" / "LAST_SYNCED").write_bytes(content)
+    storage = RocksDbStorage.create(tmp_path)
+    assert storage.last_index() == 11
+    storage.close()
