@@ -2,6 +2,7 @@
 
 raft.py            `Raft`
 arguments.py       checks the arguments of a start, and creates the settings and the transport
+creation.py        opens the storage, and creates the node
 join_leave.py      `join_cluster` and `leave`
 leader_tasks.py    `on_leader_change`
 service_calls.py   `serve`, `request` and `Leadership`

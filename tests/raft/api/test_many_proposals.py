@@ -74,6 +74,16 @@ async def test_propose_nowait(node: LocalNode) -> None:
         node.raft.propose_nowait(7)  # type: ignore[arg-type]
 
 
+async def test_ignored_failures_of_propose_nowait_are_logged(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with LocalCluster(tmp_path, max_proposal_bytes=1000) as cluster:
+        leader, _ = await cluster.leader_and_follower()
+        await asyncio.wait([leader.raft.propose_nowait(bytes(1001)) for _ in range(5)])
+    (line,) = (line for line in caplog.messages if "propose_nowait" in line)
+    assert "ProposalTooLarge" in line
+
+
 async def test_a_proposal_fails_when_the_node_stops(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader, follower = await cluster.leader_and_follower()

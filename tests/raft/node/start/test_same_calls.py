@@ -110,6 +110,25 @@ async def test_a_member_rejects_the_ticket_of_a_first_node_that_lost_its_disk(
     assert nodes[0].raft.metrics().membership.member_ids() == {1}
 
 
+@simulated(0, invariants=False)  # there are two clusters
+async def test_running_members_end_the_cluster_of_a_first_node_that_lost_its_disk(
+    cluster: SimulatedCluster,
+) -> None:
+    first, second, _ = nodes = machines(cluster, 3)
+    await start_in_order(cluster, nodes)
+    first.crash()
+    first.wipe()
+    await asyncio.sleep(5)
+    first.start()
+    await cluster.until(lambda: first.running and bool(first.runtime.state.rival_uid), 3)
+    await cluster.until(lambda: not first.leads, 1)
+    with pytest.raises(NoLeader):
+        await first.raft.propose(b"lost")
+    with pytest.raises(NoLeader):
+        await first.raft.query(b"")
+    assert await second.raft.propose(b"kept") == b"kept:1"
+
+
 @simulated(0)
 async def test_a_cancelled_join_sends_no_request_later(cluster: SimulatedCluster) -> None:
     leader, node = machines(cluster, 2)

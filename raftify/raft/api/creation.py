@@ -1,0 +1,105 @@
+"""The steps with which `Raft.bootstrap` and `Raft.open` create a node.
+
+A storage and a state machine each belong to one node at a time. Two nodes with one state machine
+would apply each entry to it twice.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from random import Random
+from typing import Literal
+from weakref import WeakValueDictionary
+
+from raftify.errors import ConfigError
+from raftify.errors.arguments import check_bool, user_path
+from raftify.raft.config import Config
+from raftify.raft.node.node import RaftNode
+from raftify.raft.node.start.discovery import ClusterSettings
+from raftify.raft.node.start.open_store import (
+    claim_storage,
+    open_backend,
+    open_data_directory,
+    prepare_store,
+    release_storage,
+    was_member,
+)
+from raftify.raft.peers import Address
+from raftify.raft.state_machine import Machine
+from raftify.raft.storage.interface import StableStorage
+from raftify.raft.storage.records.directory import set_aside_log
+from raftify.raft.transport.interface import Transport
+from raftify.raft.wire.report import RunningState
+
+#: The latest node of each state machine, by the `id` of the machine, which need not be hashable.
+_nodes_by_machine: WeakValueDictionary[int, RaftNode] = WeakValueDictionary()
+
+
+def open_storage(
+    data_dir: str | os.PathLike[str],
+    backend: Literal["lmdb", "rocksdb"],
+    config: Config,
+    logger: logging.Logger,
+    *,
+    rejoin: bool,
+) -> StableStorage:
+    """Check these arguments of `Raft.open`, and open or create the storage in `data_dir`."""
+    check_bool("rejoin", rejoin)
+    path = user_path("data_dir", data_dir)
+    return open_data_directory(
+        lambda: open_backend(backend, path, config),
+        lambda: set_aside_log(path),
+        config=config,
+        logger=logger,
+        rejoin=rejoin,
+    )
+
+
+def create_node(
+    node_id: int,
+    address: Address,
+    storage: StableStorage,
+    state_machine: Machine,
+    *,
+    config: Config,
+    settings: ClusterSettings,
+    transport: Transport,
+    logger: logging.Logger,
+    random: Random | None = None,
+) -> RaftNode[Machine]:
+    """Prepare `storage`, and create its node. With `node_id` 0, the cluster assigns the id."""
+    other = _nodes_by_machine.get(id(state_machine))
+    if other is not None and other.state.running not in (RunningState.STOPPED, RunningState.FAILED):
+        raise ConfigError(
+            "another node in this process uses this state machine, so each entry would be applied "
+            "twice: create an instance for each node"
+        )
+    prepare_store(storage, node_id=node_id, address=address, config=config, logger=logger)
+    node = RaftNode(
+        address=address,
+        config=config,
+        storage=storage,
+        state_machine=state_machine,
+        transport=transport,
+        random=random or Random(),
+        logger=logger,
+        cluster=replace(settings, was_member=was_member(storage)),
+    )
+    _nodes_by_machine[id(state_machine)] = node
+    return node
+
+
+@contextmanager
+def owned(storage: StableStorage) -> Iterator[None]:
+    """Reserve `storage` for a new node. Close and release it if an exception is raised."""
+    claim_storage(storage)
+    try:
+        yield
+    except BaseException:
+        storage.close()
+        release_storage(storage)
+        raise

@@ -1,0 +1,97 @@
+"""Mistakes with a state machine that would give a wrong state. Each one raises an error."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import BinaryIO
+
+import pytest
+
+from raftify import (
+    AbstractStateMachine,
+    BinaryWriter,
+    LmdbStorage,
+    Raft,
+    StreamingStateMachine,
+)
+from raftify.errors import ConfigError, StateMachineError
+from raftify.testing import MemoryNetwork
+
+pytestmark = pytest.mark.real
+
+
+class Counter(AbstractStateMachine):
+    count = 0
+
+    def apply(self, data: bytes) -> bytes:
+        self.count += 1
+        return b"%d" % self.count
+
+    def snapshot(self) -> bytes:
+        return b"%d" % self.count
+
+    def restore(self, data: bytes) -> Awaitable[None] | None:
+        self.count = int(data)
+        return None
+
+
+class Decorated(Counter):
+    """Its `restore` is what a plain decorator makes of an `async def`."""
+
+    def restore(self, data: bytes) -> Awaitable[None]:
+        return self._restore(data)
+
+    async def _restore(self, data: bytes) -> None:
+        self.count = int(data)
+
+
+class AsyncReader(StreamingStateMachine):
+    def apply(self, data: bytes) -> bytes:
+        return b""
+
+    def write_snapshot(self, file: BinaryWriter) -> None:
+        file.write(b"state")
+
+    async def read_snapshot(self, file: BinaryIO) -> None:  # type: ignore[override]
+        file.read()
+
+
+def node(machine: AbstractStateMachine, directory: Path) -> AbstractAsyncContextManager[Raft]:
+    transport = MemoryNetwork().transport("node:1")
+    return Raft.bootstrap(1, "node:1", LmdbStorage.create(directory), machine, transport=transport)
+
+
+async def test_two_nodes_cannot_share_a_state_machine(tmp_path: Path) -> None:
+    machine = Counter()
+    async with node(machine, tmp_path / "1"):
+        with pytest.raises(ConfigError, match="another node"):
+            node(machine, tmp_path / "2")
+
+
+async def test_a_used_state_machine_does_not_apply_the_log_again(tmp_path: Path) -> None:
+    machine = Counter()
+    async with node(machine, tmp_path) as raft:
+        await raft.propose(b"")
+    async with node(machine, tmp_path) as raft:  # the snapshot of the stop replaces the state
+        assert await raft.propose(b"") == b"2"
+    for file in (tmp_path / "snapshots").glob("*.stop"):  # as after a failure of the node
+        file.unlink()
+    with pytest.raises(ConfigError, match="new instance"):
+        async with node(machine, tmp_path) as raft:
+            await raft.ready()
+    async with node(Counter(), tmp_path) as raft:
+        assert await raft.propose(b"") == b"3"
+
+
+@pytest.mark.parametrize("kind", [Decorated, AsyncReader])
+async def test_a_restore_that_does_not_run_fails_the_start(
+    tmp_path: Path, kind: type[AbstractStateMachine]
+) -> None:
+    async with node(kind(), tmp_path) as raft:
+        await raft.propose(b"")
+        await raft.make_snapshot()
+    with pytest.raises(StateMachineError, match="returned a coroutine"):
+        async with node(kind(), tmp_path) as raft:
+            await raft.ready()
