@@ -111,6 +111,7 @@ KINDS: Final[Mapping[str, Kind]] = {
         ["a"], (None, 7, "a", [7], [b"a"]), empty=([""],), oversized=(["x" * 10_000],),
         malicious=([_SURROGATE], ["a\nb"]),
     ),
+    "program_names": Kind(["a"], (None, 7, "a", [7], [b"a"]), malicious=([_SURROGATE],)),
     "role": Kind("voter", (None, 7, b"voter", Anything()), empty=("",), malicious=("king",)),
     "voters": Kind({1, 2}, (None, *_MEMBERS_WRONG), empty=((), {}), malicious=_MEMBERS_MALICIOUS),
     "members": Kind((), (None, *_MEMBERS_WRONG), malicious=_MEMBERS_MALICIOUS),

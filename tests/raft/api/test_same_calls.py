@@ -36,5 +36,5 @@ def test_a_call_of_both_classes_has_one_signature(name: str) -> None:
 
 def test_the_other_calls_of_the_client_are_no_renamed_calls_of_a_node() -> None:
     own = {"addresses", "close", "get_cluster_view", "read_state", "set_peers"}
-    own |= {"check_streams", "stream"}
+    own |= {"check_streams", "require_program", "stream"}
     assert public_calls(RaftServiceClient).keys() - dir(Raft) == own

@@ -37,6 +37,7 @@ EXCEPTIONS = {
     (RaftServiceClient, "request"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "require_program"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "stream"): "the simulated watches in tests/objects call it",
+    (Raft, "majority_clock"): "the simulated nodes in tests/objects call it",
     (RaftServiceClient, "check_streams"): "the simulated watches in tests/objects call it",
     (Raft, "storage"): "the checks read the storage through the simulator",
     (Raft, "session"): "tests/raft/api/test_sessions.py calls it",
