@@ -159,7 +159,7 @@ class Faulty(State):
     ("code", "kind", "message"),
     [
         ("{}.popitem()", KeyError, "Faulty.act raised KeyError, which is not in its `raises`"),
-        ("self.valeu = 1", ConfigError, "Faulty.valeu is not a field"),
+        ("self.valeu = 1", CommandFailed, "Faulty.valeu is not a field"),
         ("self.points[1] = Point(1, 'RED')", CommandFailed, "Faulty.points"),
         ("result = [1]", CommandFailed, "the result of Faulty.act"),
         ("self.value = 1 << (1 << 25)", CommandFailed, "had no effect"),

@@ -7,7 +7,7 @@ effect is repeated (`jobs/steps.py`), so it can happen more than once.
 This module runs no job. It has the decorator, which checks the function and stores its limits, and
 `EFFECTS`, the registry of all effects of the process. It also defines `EffectFailure`, which a
 command can receive instead of the result of an effect, and `CURRENT`, which holds the running
-command or read of a thread.
+command or read of a thread. `mistake` ends that command or read.
 
 The stored job has the arguments and the name of the function, but not its code or its module. For
 example, a command on node 1 schedules `charge`, and node 1 fails. Node 2 becomes leader, finds
@@ -21,7 +21,7 @@ Invariants:
   defines a name twice, a command can schedule only the later definition.
 - An effect cannot be scheduled if `@effect` ran during a command or read, for example because the
   command was the first to import its module. The next leader may never have run that command.
-- A direct call of an effect raises ConfigError in a command or read. Elsewhere, it runs the
+- A direct call of an effect ends a command or read with an error. Elsewhere, it runs the
   function at once, without its limits.
 """
 
@@ -51,6 +51,19 @@ class _Current(threading.local):
 
 #: The state of the current thread. It is defined here because `context.py` imports this module.
 CURRENT: Final = _Current()
+
+
+def mistake(reason: str, kind: type[Exception] = ConfigError) -> Exception:
+    """Return the error for a wrong use of the framework, such as `self.cuont = 1`.
+
+    In a command or read, it is the `failure` of the transaction. As an ordinary ValueError or
+    TypeError, it would match the user's `raises` and `except`, and count as a bad row or as a
+    final answer. Elsewhere, it is `kind(reason)`.
+    """
+    if CURRENT.scope is None:
+        return kind(reason)
+    failure: Exception = CURRENT.scope.note_mistake(reason)
+    return failure
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,9 +106,9 @@ class EffectFunction(Generic[P, R, Returned]):
         self._is_from_command = CURRENT.scope is not None
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> Returned:
-        """Call the function. Raises ConfigError in a command or read."""
+        """Call the function. A command or read fails if it does that."""
         if CURRENT.scope is not None:
-            raise ConfigError(
+            raise mistake(
                 f"a command or read cannot call the effect {self.name}, because its code can run "
                 f"again or be undone: use context().schedule(None, {self.name}, ...) in a command"
             )
@@ -115,9 +128,9 @@ EFFECTS: Final[dict[str, EffectFunction[..., Any, Any]]] = {}
 
 
 def method_for_job(target: EffectFunction[..., Any, Any]) -> Method:
-    """Return the method of `target`. Raise ConfigError if a leader would not find it by name."""
+    """Return the method of `target`. Fail if a leader would not find it by name."""
     if target._is_from_command:
-        raise ConfigError(
+        raise mistake(
             f"the effect {target.name} was imported or defined inside a method, so the next leader "
             "would not have it: import it with the module of the class, at its start or its end"
         )
@@ -125,7 +138,7 @@ def method_for_job(target: EffectFunction[..., Any, Any]) -> Method:
     # Equal globals mean that one module has defined the name twice. Different globals are harmless:
     # a script that is also imported under its name has two copies of each effect.
     if found is not target and _globals_of(found) is _globals_of(target):
-        raise ConfigError(
+        raise mistake(
             f"{target.__module__} later defines another effect {target.name}, but a job "
             "stores only the name: rename one, or define it once and pass it arguments"
         )

@@ -48,7 +48,7 @@ from msgspec import structs
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
-from raftify.objects.state.jobs.effects import EffectFunction, method_for_job
+from raftify.objects.state.jobs.effects import EffectFunction, method_for_job, mistake
 from raftify.objects.store.jobs import (
     MAX_NAME_BYTES,
     PERIODIC_PREFIX,
@@ -120,7 +120,19 @@ def check_call_size(call: bytes, label: str) -> bytes:
     return call
 
 
+def _encode(
+    encode: Callable[..., bytes], args: Sequence[object], kwargs: Mapping[str, object]
+) -> bytes:
+    """Return the encoded call of a job. Arguments that do not match the hints are a `mistake`."""
+    try:
+        return encode(args, kwargs)
+    except ConfigError as error:
+        raise mistake(str(error)) from None
+
+
 def check_job_name(name: object) -> str:
+    if not isinstance(name, str):
+        raise mistake(f"the name of a job must be a str, not {type(name).__name__}")
     if not 0 < len(text("the name of a job", name).encode()) <= MAX_NAME_BYTES:
         raise ConfigError(f"the name of a job needs 1 to {MAX_NAME_BYTES} bytes: {name!r:.60}")
     if str(name).startswith(PERIODIC_PREFIX):
@@ -143,20 +155,21 @@ class Scheduled:
         its `then` runs. A dead letter stays, too. Operators see both as "replaced:" and the key.
 
         Raises:
-            ConfigError: the name is empty, reserved or longer than 200 bytes, or the job has one.
+            ConfigError: the name is empty, reserved or longer than 200 bytes.
+            CommandFailed: the job has a name already.
         """
         if self._job.name != self._job.key:
-            raise ConfigError(f"this job has the name {self._job.name!r} already")
+            raise mistake(f"this job has the name {self._job.name!r} already")
         if check_job_name(name).startswith(REPLACED_PREFIX):
             raise ConfigError(f"names that begin with {REPLACED_PREFIX!r} belong to replaced jobs")
         self._change(name=str(name))
         return self
 
     def _change(self, **values: object) -> None:
-        """Replace fields of the pending job. Raise ConfigError if it is no longer pending."""
+        """Replace fields of the pending job. Fail if it is no longer pending."""
         owner, old = self._owner, self._job
         if owner.jobs.get(old.name) is not old:
-            raise ConfigError("this job was replaced or cancelled, or its command has ended")
+            raise mistake("this job was replaced or cancelled, or its command has ended")
         owner.save_item(owner.jobs, old.name)
         del owner.jobs[old.name]
         owner.save_item(vars(self), "_job")
@@ -186,12 +199,13 @@ class ScheduledEffect(Scheduled, Generic[R]):
             command: gets the outcome as its first argument, before `args`.
 
         Raises:
-            ConfigError: the command does not accept these arguments, or the job has one already.
+            CommandFailed: the command does not accept these arguments, or the job has one already.
+            ConfigError: the arguments are too large.
         """
         if self._job.command:
-            raise ConfigError("an effect has only one `then`: schedule more jobs in its command")
+            raise mistake("an effect has only one `then`: schedule more jobs in its command")
         method = self._owner.command_of(command)
-        call = check_call_size(method.encode_without_first(args, kwargs), method.label)
+        call = check_call_size(_encode(method.encode_without_first, args, kwargs), method.label)
         self._change(command=method.name, call=call)
         return self
 
@@ -229,10 +243,10 @@ class JobChanges:
         self.jobs[name] = job
 
     def command_of(self, function: object) -> Method:
-        """Return the command for `Shop.expire` or `self.expire`, or raise ConfigError."""
+        """Return the command for `Shop.expire` or `self.expire`. Fail for another object."""
         method = self._method_of(getattr(function, "__func__", function))
         if method is None or method.kind != "command":
-            raise ConfigError(
+            raise mistake(
                 "a job needs a method of this class with @command, or a function with @effect, "
                 f"without parentheses and without a decorator above @effect, not {function!r:.60}"
             )
@@ -250,7 +264,7 @@ class JobChanges:
             method = method_for_job(target)
         else:
             method = self.command_of(target)
-        call = check_call_size(method.encode_call(args, kwargs), method.label)
+        call = check_call_size(_encode(method.encode_call, args, kwargs), method.label)
         if method.kind == "command":
             return Scheduled(self, structs.replace(job, command=method.name, call=call))
         job = structs.replace(job, effect=method.name, effect_call=call)
@@ -295,7 +309,7 @@ class JobChanges:
             return self._origin.wall_clock + when.total_seconds()
         if isinstance(when, datetime) and when.utcoffset() is not None:
             return when.timestamp()
-        raise ConfigError(
+        raise mistake(
             "a job needs a timedelta, None for now, or a datetime with a time zone, because the "
             f"members can have different zones; not {when!r:.80}"
         )
