@@ -8,6 +8,7 @@ use the new value, and a command in the child the old one. So the member and the
 `settings_of`, and the start fails if the results differ. That function reads the bytecode of the
 commands, and follows it into the program's own functions, classes and modules. It describes each
 global that this code reads, as far as the code names it: for `CONFIG.tax`, only that attribute.
+For a method of the program, as in `CONFIG.gross()`, it describes the fields that the code names.
 
 Ordinary modules also have globals that differ without harm, so these are not compared:
 
@@ -33,6 +34,7 @@ import argparse
 import dis
 import gc
 import inspect
+import os
 import random
 import re
 import site
@@ -46,6 +48,7 @@ from datetime import date, time, timedelta, timezone
 from enum import Enum
 from functools import cached_property, partial
 from hashlib import sha256
+from itertools import pairwise
 from numbers import Number
 from pathlib import PurePath
 from types import (
@@ -79,6 +82,8 @@ _CHANGING_METHODS: Final = frozenset({
     "popitem", "popleft", "remove", "setdefault", "update",
 })  # fmt: skip
 _CHANGING_INSTRUCTIONS: Final = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_ATTR")
+#: The directories into which installers put libraries, also outside of the current environment.
+_LIBRARY_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
 _MISSING: Final = object()
 
 
@@ -92,10 +97,16 @@ def find_reseeders() -> list[Callable[[], object]]:
     found: list[Callable[[], object]] = []
     for each in gc.get_objects():
         if _is_a(each, random.Random):
-            found.append(partial(each.seed, None))
+            found.append(partial(_reseed, each))
         elif numpy is not None and _is_a(each, numpy.BitGenerator):
             found.append(partial(_reseed_numpy, each))
     return found
+
+
+def _reseed(generator: random.Random) -> None:
+    # A subclass may accept only a number. An adapter for another generator accepts no seed.
+    with suppress(NotImplementedError):
+        generator.seed(int.from_bytes(os.urandom(32)))
 
 
 def _reseed_numpy(generator: Any) -> None:
@@ -127,6 +138,13 @@ class _Use:
     start: tuple[int | None, int | None]
     is_global: bool
     is_changed: bool = False
+
+
+@dataclass(slots=True)
+class _Receiver:
+    """A record of which the code calls a method or a property that the program defines."""
+
+    record: object
 
 
 def _uses_in(code: CodeType) -> Iterator[_Use]:
@@ -161,6 +179,16 @@ def _uses_in(code: CodeType) -> Iterator[_Use]:
             yield from _uses_in(constant)
 
 
+def _assigned_in_classes(code: CodeType) -> Iterator[str]:
+    """Yield `name` for `cls.name = ...`, `self.__class__.name = ...` and `type(x).name = ...`."""
+    for owner, instruction in pairwise(dis.get_instructions(code)):
+        if instruction.opname == "STORE_ATTR":
+            # One instruction can load two variables. The second one is the owner.
+            name = owner.argval[-1] if type(owner.argval) is tuple else owner.argval
+            if name in ("cls", "__class__") or owner.opname == "CALL":
+                yield instruction.argval
+
+
 class _Search:
     """Finds the program's code that the commands can reach, and the values that it reads."""
 
@@ -178,9 +206,12 @@ class _Search:
         #: The names of all attributes that the code uses, and of those whose object it changes.
         self._attributes: set[str] = set()
         self._changed_attributes: set[str] = set()
+        #: The names of the class attributes that the code assigns, for example for a singleton.
+        self._assigned_in_classes: set[str] = set()
         #: The values that the code reads, and the names of those that it changes.
         self._values: dict[str, object] = {}
         self._changed: set[str] = set()
+        self._changed_values: list[object] = []
         #: The results of `_digest`, by id and depth, each with its object.
         self._digests: dict[tuple[int, int], tuple[object, bytes]] = {}
 
@@ -200,10 +231,12 @@ class _Search:
     def digests(self) -> dict[str, bytes]:
         """Return the hashes of the values that the code reads and does not change."""
         changed = tuple(f"{name}." for name in self._changed)
+        # Another module can import a changed object, and then has another name for it.
+        changed_ids = {id(value) for value in self._changed_values if not _is_a(value, _PLAIN)}
         return {
             name: self._digest(value, 0)
             for name, value in self._values.items()
-            if not f"{name}.".startswith(changed)
+            if not f"{name}.".startswith(changed) and id(value) not in changed_ids
         }
 
     def _is_own(self, module_name: object) -> bool:
@@ -212,7 +245,9 @@ class _Search:
         if package in self._packages:
             return True
         file = inspect.getattr_static(sys.modules.get(str(module_name)), "__file__", None)
-        return package != "raftify" and bool(file) and not str(file).startswith(self._libraries)
+        if package == "raftify" or not file or str(file).startswith(self._libraries):
+            return False
+        return _LIBRARY_DIRECTORIES.isdisjoint(str(file).split(os.sep))  # noqa: PTH206 - faster
 
     def _visit(self, value: Any, depth: int = 0) -> None:
         """Remember the program's functions and classes in `value`."""
@@ -236,6 +271,7 @@ class _Search:
 
     def _read_function(self, function: FunctionType) -> None:
         scope = function.__globals__
+        self._assigned_in_classes.update(_assigned_in_classes(function.__code__))
         for use in _uses_in(function.__code__):
             first, *attributes = use.names
             self._attributes.update(attributes)
@@ -251,6 +287,7 @@ class _Search:
                 # `config.update()` of a module is a function, and changes nothing here.
                 if use.is_changed and not _is_a(value, FunctionType):
                     self._changed.add(".".join([module, *changed]))
+                    self._changed_values.append(value)
 
     def _resolve(self, value: object, attributes: list[str]) -> object:
         """Return the attribute of an attribute of `value`, as far as it is plain to read."""
@@ -263,11 +300,19 @@ class _Search:
                 can_enter = _is_record(value) or self._is_own(type(value).__module__)
             inner = _attribute(value, name) if can_enter else _MISSING
             is_method = hasattr(type(inner), "__get__") and not _is_a(value, ModuleType)
+            if is_method and _is_record(value) and self._defines(type(value), name):
+                self._visit(value)
+                return _Receiver(value)
             if inner is _MISSING or is_method:
                 break
             self._visit(value if _is_a(value, type) else type(value))
             value = inner
         return value
+
+    def _defines(self, kind: type, name: str) -> bool:
+        """Return True if the attribute `name` of a class comes from the program."""
+        owner = next((base for base in kind.__mro__ if name in vars(base)), None)
+        return owner is not None and self._is_own(owner.__module__)
 
     def _read_class(self, kind: type) -> None:
         """Follow the members of a class whose names the code uses, or that run without a name."""
@@ -286,7 +331,7 @@ class _Search:
                 label = f"{kind.__module__}.{kind.__qualname__}.{name}"
                 self._values[label] = member
                 self._visit(member)
-                if name in self._changed_attributes:
+                if name in self._changed_attributes or name in self._assigned_in_classes:
                     self._changed.add(label)
 
     def _parts_of(self, value: Any) -> list[object] | None:
@@ -295,14 +340,19 @@ class _Search:
             return list(value.items())
         if _is_a(value, _COLLECTIONS):
             return list(value)
-        if not _is_record(value):
-            return None
-        names = getattr(type(value), "__dataclass_fields__", None) or vars(value)
-        return [
-            (name, _attribute(value, name))
-            for name in list(names)
-            if not name.startswith("_") and name not in self._changed_attributes
-        ]
+        if _is_a(value, _Receiver):
+            return [
+                field for field in self._fields_of(value.record) if field[0] in self._attributes
+            ]
+        return [*self._fields_of(value)] if _is_record(value) else None
+
+    def _fields_of(self, record: object) -> Iterator[tuple[str, object]]:
+        """Yield the names and the values of the public fields that the code does not change."""
+        for name in list(getattr(type(record), "__dataclass_fields__", None) or vars(record)):
+            if not name.startswith("_") and name not in self._changed_attributes:
+                value = _attribute(record, name)
+                if not _is_a(value, cached_property):
+                    yield name, value
 
     def _digest(self, value: Any, depth: int) -> bytes:
         """Return a hash that is equal in two processes if `value` is equal."""
@@ -359,7 +409,13 @@ def _is_record(value: object) -> bool:
 
 
 def _attribute(value: object, name: str) -> object:
-    """Return an attribute without running code of its class, or `_MISSING`."""
+    """Return an attribute without running code of its class, or `_MISSING`.
+
+    For a `cached_property`, return the property, because only one process may have used it.
+    """
+    declared = inspect.getattr_static(type(value), name, _MISSING)
+    if _is_a(declared, cached_property):
+        return declared
     found = inspect.getattr_static(value, name, _MISSING)
     if _is_a(found, MemberDescriptorType) and not _is_a(value, type):  # a slot
         return getattr(value, name, _MISSING)

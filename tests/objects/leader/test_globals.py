@@ -50,12 +50,22 @@ class Shop(State):
     def home(self) -> str: return config.URL
 """
 CONFIG = "VAT = 19\nURL = None\nMAX_LINES = 5\nRATES = {}\ndef vat(): return VAT"
+CONFIG += "\ndef load(): RATES[1] = 1"
 SETTINGS = (
     "@dataclasses.dataclass(slots=True)\nclass C:\n tax: int\n at: float\nS = C(1, time.time())"
 )
 STORE = (
     "@dataclasses.dataclass\nclass C:\n items: dict\n"
     " def put(self, key): self.items[key] = 1\nSTORE = C({})"
+)
+WITH_METHODS = (
+    "class C(pydantic.BaseModel):\n tax: int = 1\n secret: str = str(uuid.uuid4())\n"
+    " def gross(self): return self.tax\n"
+    " @functools.cached_property\n def net(self): return self.tax\nS = C()"
+)
+SINGLETON = (
+    "class C:\n _one = None\n @classmethod\n def get(cls):\n"
+    "  if cls._one is None: {owner}._one = cls()\n  return cls._one"
 )
 
 #: The definitions in the module, the body of the command, and what the program does before the
@@ -104,6 +114,16 @@ HARMLESS = {
         "LAZY.tax",
         "",
     ),
+    "method of settings": (WITH_METHODS, "S.gross()", ""),
+    "cached property": (WITH_METHODS, "S.net", "S.net"),
+    "cached property in a record": (WITH_METHODS + "\nS.secret = ''", "print(S)", "S.net"),
+    "singleton": (SINGLETON.format(owner="cls"), "C.get()", "C.get()"),
+    "singleton by its type": (SINGLETON.format(owner="type(cls())"), "C.get()", "C.get()"),
+    "imported cache": (
+        "from shop_config import RATES",
+        "config.load(), RATES[1]",
+        "config.load()",
+    ),
     "huge number": ("N = {1: 10**5000}", "N[1]", ""),
     "cycle": ("RING = []\nRING += [RING] * 50", "len(RING)", ""),
 }
@@ -130,6 +150,15 @@ DIFFERENT = {
     ),
     "handlers": ("TAX = 1\nDO = {1: lambda: TAX}", "DO[1]()", "TAX = 2", "shop.TAX"),
     "dataclass": (SETTINGS, "S.tax", "S.tax = 2", "shop.S.tax"),
+    "method": (WITH_METHODS, "S.gross()", "S.tax = 2", "shop.S.gross"),
+    "property": (WITH_METHODS, "S.net", "S.tax = 2", "shop.S.net"),
+    "method of a library": (WITH_METHODS, "S.model_dump()", "", "shop.S.model_dump"),
+    "constant with the name of an attribute": (
+        "",
+        "self.orders[1].FEE = self.fee()",
+        "Shop.FEE = 2",
+        "shop.Shop.FEE",
+    ),
     "model": ("S = Order()", "print(S)", "S.lines = [1]", "shop.S"),
     "arguments": ("S = argparse.Namespace(tax=1)", "S.tax", "S.tax = 2", "shop.S.tax"),
     "object": ("class C: tax = 1\nS = C()", "S.tax", "S.tax = 2", "shop.S.tax"),
@@ -184,6 +213,12 @@ def test_a_program_among_the_libraries_is_compared(
     assert differences(load, "TAX = 1", "TAX, config.vat()", "TAX = config.VAT = 2") == ["shop.TAX"]
 
 
+def test_a_library_outside_of_the_environment_is_not_compared(load: Import) -> None:
+    """Nix, pex and `uv run --with` have several directories with packages."""
+    definitions = "config.__file__ = '/store/library/site-packages/shop_config.py'"
+    assert differences(load, definitions, "config.vat()", "config.VAT = 2") == []
+
+
 def test_decimal_settings_from_before_the_import_are_found(load: Import) -> None:
     def settings(definitions: str) -> bytes:
         kind = contextvars.Context().run(load, definitions, "pass")["Shop"]
@@ -213,7 +248,17 @@ def test_each_generator_gets_a_new_seed(monkeypatch: pytest.MonkeyPatch) -> None
             self.state = random.SystemRandom().random()
 
     class Dice(random.Random):
-        pass
+        def seed(self, a: Any = 0, version: int = 2) -> None:
+            super().seed(a % 2**64)  # None is not valid
+
+    class Adapter(random.Random):
+        """Uses another generator, like a class of networkx."""
+
+        def __init__(self) -> None:
+            pass
+
+        def seed(self, a: Any = None, version: int = 2) -> None:
+            raise NotImplementedError
 
     numpy = ModuleType("numpy.random")
     vars(numpy)["BitGenerator"] = BitGenerator
@@ -221,7 +266,7 @@ def test_each_generator_gets_a_new_seed(monkeypatch: pytest.MonkeyPatch) -> None
     dice, bits = Dice(1), BitGenerator()
     old_state = bits.state
     # The other generators of this process belong to other tests.
-    monkeypatch.setattr(gc, "get_objects", lambda: [dice, bits, random.SystemRandom()])
+    monkeypatch.setattr(gc, "get_objects", lambda: [Adapter(), dice, bits, random.SystemRandom()])
     monkeypatch.setattr(gc, "unfreeze", lambda: None)
     for reseed in find_reseeders():
         reseed()
