@@ -223,16 +223,16 @@ class ClassAttributes:
                 )
         return None
 
-    def _contents(self) -> dict[tuple[type, str], _Content]:
+    def _contents(self) -> dict[tuple[type, str], Content]:
         return {
-            (owner, name): _Content(value)
+            (owner, name): Content(value)
             for owner in self._classes
             for name, value in [*vars(owner).items()]
             if not name.startswith(("__", "_raftify", "_abc_"))
         }
 
 
-class _Content:
+class Content:
     """All objects in a value at one moment. The value can have any type, and can contain itself."""
 
     def __init__(self, value: object) -> None:
@@ -258,8 +258,9 @@ class _Content:
             self._objects += [getattr(item, each.name, None) for each in dataclasses.fields(kind)]
         elif hasattr(kind, "__pydantic_root_model__"):
             self._objects += [vars(item).get(name) for name in kind.model_fields]
+            self._objects.append(item.__pydantic_extra__)
 
-    def is_same(self, other: _Content) -> bool:
+    def is_same(self, other: Content) -> bool:
         return self._details == other._details and all(
             map(operator.is_, self._objects, other._objects)
         )

@@ -22,13 +22,18 @@ only when the inner command can first reach it:
 Tables and jobs also have changes that are not in objects, such as a deletion. For each of these,
 they add a function to the savepoint that undoes it.
 
+An exception can refer to an object that is restored, as in `raise Overdrawn(account)`. It must
+still show the balance that has caused it, as it does for a remote caller. So it gets a copy of each
+such object. A later change of that copy would not reach the state, so it fails the transaction.
+
 A call gets no savepoint if no `try` or `with` statement can catch its exception, because that
 exception ends the outer command, too. So `super().add(...)` and plain loops copy nothing.
 
 Invariants:
 
 - After an exception, the fields, tables, jobs and arguments are as they were at the call, or
-  `problem` is set. The transaction then fails, even if its code has caught the exception.
+  `describe_problem` says why not. The transaction then fails, even if its code has caught the
+  exception.
 - A query or a method without a decorator has no savepoint. It is a part of the calling command.
 """
 
@@ -36,11 +41,14 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from copy import deepcopy
 from functools import partial
 from types import FrameType
 from typing import Any, Final
 
-from raftify.objects.values.saved import SavedObjects
+from raftify.objects.state.checks import Content
+from raftify.objects.values.saved import SavedObjects, slots_of
 from raftify.objects.values.shape import Field
 
 #: The number of objects that the savepoints of one transaction can save, in about half a second.
@@ -90,15 +98,15 @@ class Savepoints:
     Args:
         state: the instance of the user's class.
         records: returns the values that the tables of the transaction keep.
-
-    Attributes:
-        problem: says why the changes of a failed inner command are still there, or is "".
     """
 
     def __init__(
         self, state: object, fields: Mapping[str, Field], records: Callable[[], Iterable[object]]
     ) -> None:
-        self.problem = ""
+        #: Says why the changes of a failed inner command are still there, or is "".
+        self._problem = ""
+        #: The copies in exceptions, each with its first content and the class of its exception.
+        self._copies: list[tuple[object, Content, type]] = []
         self._state = state
         self._fields = fields
         self._records = records
@@ -113,24 +121,40 @@ class Savepoints:
         self, function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]
     ) -> object:
         """Return the result of the command `function`. Undo its changes if it raises."""
-        earlier_problem = self.problem
+        earlier_problem = self._problem
         depth = len(self._open)
         savepoint = None
         try:
             if _can_catch(sys._getframe(1)):
                 savepoint = self._begin([*args, *kwargs.values()])
             result = function(self._state, *args, **kwargs)
-        except BaseException:
+        except BaseException as error:
             # Set this first, because the rollback can fail, for example with a RecursionError.
-            self.problem = self.problem or _NOT_IN_TRY
+            self._problem = self._problem or _NOT_IN_TRY
             if savepoint is not None:
-                self._roll_back(savepoint)
-                self.problem = earlier_problem if savepoint.is_complete else _TOO_LARGE
+                self._roll_back(savepoint, error)
+                self._problem = earlier_problem if savepoint.is_complete else _TOO_LARGE
             raise
         finally:
             while len(self._open) > depth:
                 self._end()
         return result
+
+    def describe_problem(self) -> str | None:
+        """Return the error text if the outer command must fail although it has returned."""
+        if self._problem:
+            return (
+                "it has caught an exception of an inner command, but the changes of that command "
+                f"cannot be undone, because {self._problem}"
+            )
+        for copy, content, kind in self._copies:
+            if not content.is_same(Content(copy)):
+                return (
+                    f"it changes the {type(copy).__name__} in a caught {kind.__name__}. That "
+                    "object is a copy, because the changes of the inner command were undone. Get "
+                    "the object from the state again, or change `copy.deepcopy(...)` of it"
+                )
+        return None
 
     def save(self, value: object) -> None:
         """Save an object that the running command is about to use, and all its parts."""
@@ -204,15 +228,32 @@ class Savepoints:
             self._budget = max(0, self._budget - (objects.cost - savepoint.max_cost))
             savepoint.max_cost = objects.cost
 
-    def _roll_back(self, savepoint: _Savepoint) -> None:
+    def _roll_back(self, savepoint: _Savepoint, error: BaseException) -> None:
         while len(self._undos) > savepoint.first_undo:
             # Remove it afterwards. If it fails, the rollback of an outer command repeats it.
             self._undos[-1]()
             self._undos.pop()
-        savepoint.objects.restore()
+        self._restore_objects(savepoint.objects, error)
         attributes = vars(self._state)
         attributes.clear()
         attributes.update(savepoint.attributes)
+
+    def _restore_objects(self, objects: SavedObjects, error: BaseException) -> None:
+        """Restore `objects`. If that changes a value in `error`, give `error` a copy of it."""
+        values = _values_in(error)
+        at_raise = SavedObjects()
+        at_raise.save(values, sys.maxsize)
+        # Most exceptions contain only texts and numbers, which cost nothing.
+        contents = [(value, Content(value)) for value in values] if at_raise.cost else []
+        objects.restore()
+        changed = [value for value, content in contents if not content.is_same(Content(value))]
+        if changed:
+            # Only these values are copied. Another one can be a lock, or an unchanged record.
+            at_raise.restore()
+            copies = dict(zip(map(id, changed), deepcopy(changed), strict=True))
+            objects.restore()
+            _replace_values(error, copies)
+            self._copies += [(copy, Content(copy), type(error)) for copy in copies.values()]
 
     def _end(self) -> None:
         """Close the innermost savepoint. The one around it can still undo its changes."""
@@ -226,6 +267,27 @@ class Savepoints:
         else:
             self._undos.clear()
         self._open.pop()
+
+
+def _values_in(error: BaseException) -> list[object]:
+    """Return the `args` and the attributes of an exception."""
+    values = [*error.args, *vars(error).values()]
+    for slot in slots_of(type(error)):
+        with suppress(AttributeError):
+            values.append(slot.__get__(error))
+    return values
+
+
+def _replace_values(error: BaseException, copies: dict[int, object]) -> None:
+    """Replace the values whose `id` is in `copies`. This also works for a frozen dataclass."""
+    object.__setattr__(error, "args", tuple(copies.get(id(value), value) for value in error.args))
+    attributes = vars(error)
+    for name, value in attributes.items():
+        attributes[name] = copies.get(id(value), value)
+    for slot in slots_of(type(error)):
+        with suppress(AttributeError):
+            value = slot.__get__(error)
+            slot.__set__(error, copies.get(id(value), value))
 
 
 def _can_catch(frame: FrameType | None) -> bool:

@@ -18,17 +18,24 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
 from enum import Enum
 from functools import lru_cache, partial
 from itertools import chain
 from operator import is_
 from types import MemberDescriptorType, NoneType
 from typing import Any, Final, NamedTuple
+from uuid import UUID
 
 #: Copying this number of items of a container takes about as long as saving one object.
 _ITEMS_PER_OBJECT: Final = 50
 #: The most frequent classes that have nothing to save. A shortcut skips their values.
-_SCALARS: Final = frozenset({NoneType, bool, int, float, str, bytes})
+_SCALARS: Final = frozenset(
+    {NoneType, bool, int, float, str, bytes, date, datetime, time, timedelta, Decimal, UUID}
+)
+#: The packages of the other classes that a record can contain, such as paths, URLs and secrets.
+_VALUE_PACKAGES: Final = ("ipaddress", "pathlib", "pydantic", "pydantic_core", "zoneinfo")
 #: Stands for a slot without a value. It is a float, so that `save` skips it.
 _EMPTY: Final = float("nan")
 
@@ -116,20 +123,31 @@ def _kind_of(kind: type) -> _Kind | None:
     if not has_fields or issubclass(kind, Enum):
         return None
     # pydantic keeps `model_fields_set`, the extra values and the private attributes in slots.
-    slots = [
-        attribute
-        for base in kind.__mro__
-        for attribute in vars(base).values()
-        if type(attribute) is MemberDescriptorType
-    ]
+    slots = slots_of(kind)
     if not slots and kind.__dictoffset__:
         return _Kind(_attributes, _restore_attributes)
     return _Kind(partial(_slots_and_attributes, slots), partial(_restore_slots, slots))
 
 
+def slots_of(kind: type) -> list[MemberDescriptorType]:
+    """Return the descriptors of the slots that `kind` and its bases define in Python code."""
+    return [
+        attribute
+        for base in kind.__mro__
+        if base.__module__ != "builtins"
+        for attribute in vars(base).values()
+        if type(attribute) is MemberDescriptorType
+    ]
+
+
 def _is_value(value: object) -> bool:
-    """Return True for an object such as a date or a UUID, whose hash shows that it is immutable."""
-    return type(value).__hash__ not in (None, object.__hash__) and not callable(value)
+    """Return True for an object that leads to no record, such as a path or the member of an enum.
+
+    A hash would not show this: a `MappingProxyType` has one since Python 3.12.
+    """
+    kind = type(value)
+    is_scalar = issubclass(kind, (Enum, *_SCALARS))
+    return is_scalar or str(kind.__module__).partition(".")[0] in _VALUE_PACKAGES
 
 
 def _are_same(first: Collection[object], second: Collection[object]) -> bool:

@@ -9,6 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import pytest
@@ -188,9 +189,21 @@ def test_an_argument_is_restored_in_place(store: Store, value: object, code: str
     assert not hasattr(value, "late")
 
 
+class Batch:
+    """It has the hash of a value, but refers to records."""
+
+    def __init__(self, accounts: list[Account]) -> None:
+        self.accounts = accounts
+
+    def __hash__(self) -> int:
+        return len(self.accounts)
+
+
 @pytest.mark.parametrize(
     ("wrap", "code"),
     [
+        (Batch, "for a in v.accounts: a.balance = 9"),
+        (lambda held: MappingProxyType({0: held}), "for a in v[0]: a.balance = 9"),
         (lambda held: (each for each in held), "for a in v: a.balance = 9"),
         (lambda held: [dict(enumerate(held)).values()], "for a in v[0]: a.balance = 9"),
         (lambda held: lambda: held, "for a in v(): a.balance = 9"),
@@ -208,7 +221,7 @@ def test_the_objects_of_the_outer_command_stay_in_the_state(store: Store) -> Non
         held = [shop.accounts[1], shop.accounts[2], shop.log[0]]
         shop.fail("s.accounts[1].balance = 9; del s.accounts[1]; s.accounts.clear(); s.log = []")
         try:
-            shop.inner("s.accounts[3].balance = 9; raise KeyError(s.accounts[3])")
+            shop.inner("s.accounts[0].balance = 9; raise KeyError(s.accounts[3])")
         except KeyError as error:
             held.append(error.args[0])
         for account in held:
@@ -219,6 +232,51 @@ def test_the_objects_of_the_outer_command_stay_in_the_state(store: Store) -> Non
         *(0, 11, 12, 13),
         10,
     ]
+
+
+@dataclass
+class Overdrawn(Exception):
+    account: Account
+
+
+@dataclass(slots=True)
+class SlottedOverdrawn(Exception):
+    account: Account
+
+
+@pytest.mark.parametrize("kind", [Overdrawn, SlottedOverdrawn])
+def test_an_exception_keeps_the_values_that_it_was_raised_with(store: Store, kind: Any) -> None:
+    def outer(shop: Shop) -> list[int]:
+        held = shop.accounts[1]
+        with pytest.raises(kind) as caught:
+            shop.inner("s.accounts[1].balance = -7; raise v(s.accounts[1])", kind)
+        assert shop.accounts[1] is held
+        assert caught.value.args[0] is caught.value.account
+        return [caught.value.account.balance, held.balance]
+
+    assert store.call(outer) == [-7, 1]
+    assert store.outcome.changes is None
+
+
+def test_an_unrelated_try_statement_does_not_change_the_exception_of_a_caller(store: Store) -> None:
+    def outer(shop: Shop) -> None:
+        with suppress(ZeroDivisionError):
+            shop.inner("s.prices[1] = 5; raise LookupError(s.prices)")
+
+    with pytest.raises(LookupError) as caught:
+        store.call(outer)
+    assert caught.value.args == ({1: 5},)
+
+
+def test_a_command_fails_if_it_changes_the_copy_in_an_exception(store: Store) -> None:
+    def outer(shop: Shop) -> None:
+        try:
+            shop.inner("s.accounts[1].balance = -7; raise v(s.accounts[1])", Overdrawn)
+        except Overdrawn as error:
+            error.account.balance = 0
+
+    with pytest.raises(CommandFailed, match=r"changes the Account in a caught Overdrawn.*a copy"):
+        store.call(outer)
 
 
 def test_running_loops_continue(store: Store) -> None:
