@@ -21,7 +21,7 @@ stored. So the transaction fails in these cases:
 Invariants:
 
 - Only the state at the end of a command counts. So a command can move an object to another place.
-- A check looks only at the records that the transaction has used.
+- A check looks only at the records that the transaction has used or deleted.
 """
 
 from __future__ import annotations
@@ -189,7 +189,8 @@ def describe_violation(records: Iterable[Record]) -> str | None:
         return None
     return (
         f"{violation}. Check the value in the command, and raise an exception from its `raises`. "
-        "If the value is right, change the limit"
+        "If the value is right, change the limit. The limit also applies to the result of a "
+        "validator, so check a limit for its input in the validator"
     )
 
 

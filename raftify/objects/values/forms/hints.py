@@ -69,10 +69,12 @@ from raftify.objects.values.forms.basic import (
 from raftify.objects.values.forms.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
 from raftify.objects.values.forms.pydantic_types import (
     CheckedForm,
+    RecordForm,
     check_supported,
     checks_in,
     is_encoded_text,
     pydantic_name,
+    record_checks_in,
     recursive_model,
     value_hint,
 )
@@ -187,6 +189,9 @@ class FormBuilder:
             return form  # its limits can be those of the encoded text, and not of the value
         if limits := [*limits_in(notes)]:
             self.has_limits = True
+        if self.purpose is Purpose.RECORD and (named := record_checks_in(hint, notes, place)):
+            self.has_limits = True
+            return RecordForm(form, limits, hint, named) if self._checks_limits else form
         if (
             self.purpose is Purpose.ARGUMENT
             and needs_checks

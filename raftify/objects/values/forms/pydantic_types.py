@@ -13,6 +13,9 @@ The member checks each argument again, because the caller can have another relea
   not its attributes. For example, the input {"fileName": "aGk="} has given `file_name = "hi"`. So
   `ModelCheck` restores the aliases, and encodes `Base64Str` and `Json` fields again.
 
+A command can assign any value to a field of a record. So `RecordForm` lets pydantic run checks such
+as `pattern` at the end of the command, together with the other limits (`values/limits.py`).
+
 Invariants:
 
 - The result of a check is dropped, so a check never changes a value.
@@ -22,10 +25,12 @@ Invariants:
 
 from __future__ import annotations
 
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import date, datetime
+from decimal import Decimal
 from functools import cached_property
 from ipaddress import (
     IPv4Address,
@@ -77,6 +82,13 @@ _CHECKS: Final = (
     *("pattern", "multiple_of", "max_digits", "decimal_places", "allow_inf_nan", "uuid_version"),
     *("allowed_schemes", "host_required"),
 )
+#: Those of them that are limits of a record, by the class to which they apply.
+_RECORD_CHECKS: Final[dict[Any, tuple[str, ...]]] = {
+    str: ("pattern",),
+    int: ("multiple_of",),
+    float: ("multiple_of", "allow_inf_nan"),
+    Decimal: ("multiple_of", "max_digits", "decimal_places", "allow_inf_nan"),
+}
 #: Attributes of metadata that can change a value. `func` is that of a validator.
 _CHANGES: Final = ("func", "strip_whitespace", "to_lower", "to_upper")
 _EXTRA: Final = "__pydantic_extra__"
@@ -168,6 +180,55 @@ class CheckedForm(LimitedForm):
             except ValueError as error:
                 if value not in self._defaults:
                     raise Violation(_describe(error)) from None
+
+
+def record_checks_in(hint: Any, notes: tuple[Any, ...], place: str) -> dict[str, Any]:
+    """Return the checks in `notes` that pydantic must run for a record, as arguments of `Field`.
+
+    Raises:
+        ConfigError: a note would have no effect.
+    """
+    checks = {}
+    for note in constraints_in(notes):
+        for name in _RECORD_CHECKS.get(hint, ()) if isinstance(hint, type) else ():
+            if (limit := getattr(note, name, None)) is None:
+                continue
+            if type(note).__module__.startswith("msgspec") or "pydantic" not in sys.modules:
+                raise ConfigError(
+                    f"{place} has the check `{name}`, which only pydantic can run: use "
+                    "`pydantic.Field`, or check the value in the command"
+                )
+            checks[name] = limit
+    return checks
+
+
+class RecordForm(LimitedForm):
+    """Lets pydantic run `checks` on a value of the class `kind`, in addition to its limits."""
+
+    def __init__(
+        self, inner: Form, limits: list[tuple[str, Any]], kind: type, checks: dict[str, Any]
+    ) -> None:
+        super().__init__(inner, limits)
+        self._text = ", ".join(f"{name}={limit!r}" for name, limit in checks.items())
+        pydantic = sys.modules["pydantic"]
+        try:
+            self._adapter = pydantic.TypeAdapter(annotate(kind, [pydantic.Field(**checks)]))
+        except sys.modules["pydantic_core"].SchemaError:
+            if "pattern" not in checks:
+                raise
+            # The pattern is for `regex_engine="python-re"`, which a compiled pattern selects, too.
+            field = pydantic.Field(pattern=re.compile(checks["pattern"]))
+            self._adapter = pydantic.TypeAdapter(annotate(kind, [field]))
+
+    def _check(self, value: object) -> None:
+        super()._check(value)
+        try:
+            self._adapter.validate_python(value)
+        except (ValueError, ArithmeticError):
+            if value not in self._defaults:
+                violation = Violation(f"the value violates {self._text}")
+                violation.limit = self._text
+                raise violation from None
 
 
 class ModelCheck:
