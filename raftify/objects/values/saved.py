@@ -163,14 +163,14 @@ def _restore_dict(mapping: dict[Any, Any], contents: list[object]) -> None:
     length = len(contents) // 2
     keys = contents[:length]
     if not _are_same(mapping, keys):
-        # Keep the entries that are still in their order. Inserting them again could move them, and
-        # a running loop over the dict would then skip keys.
+        # A running loop over the dict remembers a position, so the keys should keep theirs. A
+        # deleted key can return to its position only if all keys are inserted again.
         current = [*mapping]
-        kept = 0
-        while kept < min(length, len(current)) and current[kept] is keys[kept]:
-            kept += 1
-        for key in current[kept:]:
-            del mapping[key]
+        if _are_same(current[:length], keys):
+            for key in current[length:]:
+                del mapping[key]
+        else:
+            mapping.clear()
     for key, item in zip(keys, contents[length:], strict=True):
         mapping[key] = item  # noqa: PERF403 - `Counter.update` would add the items
 

@@ -295,6 +295,19 @@ def test_running_loops_continue(store: Store) -> None:
     assert store.call(outer) == [1, 2, 3, 0, 1, 2, 3]
 
 
+@pytest.mark.parametrize("length", [3, 4, 7])
+def test_a_loop_over_a_dict_continues_after_an_undone_deletion(store: Store, length: int) -> None:
+    def outer(shop: Shop) -> list[int]:
+        shop.prices = dict.fromkeys(range(length), 1)
+        seen = []
+        for key in shop.prices:
+            shop.fail("del s.prices[v]", key)
+            seen.append(key)
+        return seen
+
+    assert store.call(outer) == [*range(length)]
+
+
 def test_a_running_scan_visits_the_restored_keys(store: Store) -> None:
     def outer(shop: Shop) -> list[int]:
         shop.numbers[4] = 4
