@@ -105,7 +105,7 @@ class Record(NamedTuple):
 class LoadedRecords:
     """The mutable records of tables that one read has decoded, in the order of their last use.
 
-    A lookup returns the same object as an earlier one while the code still holds that object. So
+    A lookup returns the same object as an earlier one while the code holds it or a part of it. So
     `is` works as in a command, as in `[user for user in users.values() if user is not oldest]`.
     The other objects are freed from time to time, so a scan of any size needs little memory.
 
@@ -145,13 +145,10 @@ class LoadedRecords:
 
     def _free(self) -> None:
         """Forget the records that the code does not hold, except for those to compare."""
-        # Lists, dicts and classes with slots allow no weak reference, so count the references.
-        # The count of an object that only a tuple holds depends on the version of Python.
-        probe = (object(),)
-        unused = sys.getrefcount(probe[0])
         records = self._records
         for key in [*records][:-COMPARED_RECORDS]:
-            if sys.getrefcount(records[key][0]) <= unused:
+            field = records[key][2]
+            if not field.codec.parts.is_held(records[key]):
                 del records[key]
         # The room grows with the kept records, so that the time of all calls is linear.
         self._room = _KEPT_BYTES + len(records) * _OBJECT_BYTES

@@ -10,12 +10,14 @@ texts costs one step.
 
 Invariants:
 
-- The caller has encoded the value before. So it has no cycle, and only classes of its hint.
+- Except for `is_held`, the caller has encoded the value before. So it has no cycle, and only
+  classes of its hint.
 - Only fields count. An object in a `cached_property` is not stored, so it is in no place.
 """
 
 from __future__ import annotations
 
+import sys
 from collections import Counter, OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -102,6 +104,33 @@ class MutableParts:
                     ids.append(id(value))
                 if parts is not None:
                     pending += parts(value)
+
+    def is_held(self, holder: tuple[object, ...]) -> bool:
+        """Return True if other code refers to `holder[0]`, a decoded value, or to a part of it.
+
+        Lists, dicts and classes with slots allow no weak reference, so this counts the references.
+        The count of an unused object depends on the version of Python, so a probe measures it. A
+        cycle has an object with a second reference, so the search always ends.
+        """
+        kinds = self._kinds
+        probe: tuple[list[object]] = ([],)
+        pending = [probe[0], holder[0]]
+        unused = 0
+        for value in pending:  # the list grows in this loop
+            kind = kinds.get(type(value))
+            # All empty tuples are one object.
+            if kind is None or (type(value) is tuple and not value):
+                continue
+            count = sys.getrefcount(value)
+            unused = unused or count
+            if count > unused:
+                return True
+            if kind.parts is not None:
+                try:
+                    pending += kind.parts(value)
+                except AttributeError:  # the code has deleted a field
+                    return True
+        return False
 
     def with_paths(self, value: Any, path: str) -> Iterator[tuple[str, object]]:
         """Yield the objects that `add_ids` finds, each with a path such as "order.lines[0]"."""
