@@ -199,6 +199,14 @@ def record_checks_in(hint: Any, notes: tuple[Any, ...], place: str) -> dict[str,
                     "`pydantic.Field`, or check the value in the command"
                 )
             checks[name] = limit
+    changes_case = any(
+        getattr(note, name, None)
+        for note in constraints_in(notes)
+        for name in ("to_lower", "to_upper")
+    )
+    # pydantic checks the pattern before it changes the case.
+    if changes_case and isinstance(checks.get("pattern"), str):
+        checks["pattern"] = f"(?i){checks['pattern']}"
     return checks
 
 
