@@ -70,11 +70,12 @@ _IO_EVENTS: Final = {
         "changes a file",
     ),
 }
-#: The I/O of these packages can be repeated without harm: logs, imports, temporary files, facts
-#: about the machine, and debuggers.
+#: The I/O of these packages can be repeated without harm: logs, metrics, imports, temporary files,
+#: facts about the machine, debuggers, and finalizers.
 _HARMLESS_PACKAGES: Final = frozenset({
     "logging", "loguru", "structlog", "sentry_sdk", "opentelemetry", "importlib", "tempfile",
     "platform", "uuid", "bdb", "pdb", "debugpy", "_pydevd_bundle", "coverage",
+    "statsd", "datadog", "prometheus_client", "weakref",
 })  # fmt: skip
 
 
@@ -301,10 +302,13 @@ def _audit(event: str, args: tuple[Any, ...]) -> None:
 
 
 def _is_harmless(frame: FrameType | None) -> bool:
-    """Return True if one of `_HARMLESS_PACKAGES` is between `frame` and the command."""
+    """Return True if a finalizer or a harmless package is between `frame` and the command."""
     while frame is not None:
         module = str(frame.f_globals.get("__name__"))
         if module.partition(".")[0] in _HARMLESS_PACKAGES:
+            return True
+        # The garbage collector can free an object of another part of the program in any command.
+        if frame.f_code.co_name == "__del__":
             return True
         if module == f"{__package__}.transaction":
             break
