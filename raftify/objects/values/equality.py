@@ -5,7 +5,8 @@ bytes. For example, a web server parses `10.0` for the first request and `10.00`
 or loads a time with another zone. So `call_digests` hashes the values, and follows `==` of Python:
 
 - Numbers are equal if their exact values are: `10`, `10.0` and `Decimal("10.00")`.
-- Times with a zone are equal if they are the same instant.
+- Times with a zone are equal if they are the same instant. A `time` in a `ZoneInfo` has no offset,
+  so the name of its zone counts, although Python ignores it.
 - The order of a set or a dict has no effect, except for an `OrderedDict`.
 - Unlike in Python, `True` differs from `1`, and NaN equals NaN.
 
@@ -149,7 +150,8 @@ def _without_subclass(union: UnionForm, plain: Any) -> Any:
     """
     form = union.member_for(plain)
     if form is not None and form.kind == "ByteSize":
-        return int(form.unwrap().read(plain, 0))
+        has_tag = isinstance(wire_of(plain), bytes)
+        return int(form.unwrap().read(plain[1] if has_tag else plain, 0))
     if form is not None and form.kind == "enum":
         with suppress(Mismatch):
             member = form.unwrap().read(plain, 0)
@@ -193,4 +195,5 @@ def _moment(value: time | datetime) -> bytes:
     clock = timedelta(0, value.second, value.microsecond, minutes=value.minute, hours=value.hour)
     distance = day - date.min + clock - (offset or timedelta())
     kind = "datetime" if isinstance(value, datetime) else "time"
-    return pack([kind, offset is None, distance // timedelta(microseconds=1)])
+    zone = str(value.tzinfo or "") if offset is None else None
+    return pack([kind, zone, distance // timedelta(microseconds=1)])

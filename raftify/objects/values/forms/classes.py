@@ -419,7 +419,15 @@ class ModelForm(FieldsForm):
                 # An unset field without a constant default has a value from its factory, which a
                 # leader can ignore. With a constant default, the comparison in `FieldsForm.write`
                 # decides, because an unset list can have been changed in place.
-                generated = [a.stored_name for a in self._sorted if a.default is MISSING]
+                # `model_construct` can leave a required field unset, but the program chose it.
+                declared = self.owner.__pydantic_fields__
+                generated = [
+                    a.stored_name
+                    for a in self._sorted
+                    if a.default is MISSING
+                    and a.name in declared
+                    and not declared[a.name].is_required()
+                ]
                 if ignorable := [name for name in unset if name in generated]:
                     plain[IGNORABLE] = [*plain.get(IGNORABLE, ()), *ignorable]
         return plain
