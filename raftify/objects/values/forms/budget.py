@@ -33,6 +33,7 @@ from datetime import datetime, time
 from decimal import Decimal
 from itertools import groupby
 from typing import Any, Final
+from zoneinfo import ZoneInfo
 
 from msgspec import msgpack
 
@@ -69,6 +70,9 @@ class ArgumentBudget:
 
     def __init__(self) -> None:
         self._values, self._squares = MAX_VALUES, MAX_KEYS**2
+        #: Keeps the zones of the call in use. `ZoneInfo` caches only 8 unused ones, so it would
+        #: otherwise read a file for each time of a list that alternates between more zones.
+        self._zones: set[ZoneInfo] = set()
 
     def spend_values(self, count: int) -> None:
         self._values -= count
@@ -111,6 +115,8 @@ class ArgumentBudget:
                 raise OverBudget(f"the exponent of a Decimal can be at most {MAX_EXPONENT:,}")
         elif type(value.tzinfo) is StoredZone:
             self.spend_values(_MISSING_ZONE_VALUES)
+        elif type(value.tzinfo) is ZoneInfo:
+            self._zones.add(value.tzinfo)
 
     def check_bytes(self, data: bytes) -> None:
         """Count the values in valid MessagePack data, and check its maps before they are built."""
