@@ -84,6 +84,7 @@ from raftify.objects.values.forms.resolution import (
     hints_of,
     in_subclass,
     is_alias,
+    values_of_variable,
 )
 from raftify.objects.values.forms.scalars import Conversion, Extension, real_class, text_conversion
 
@@ -329,7 +330,7 @@ def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]
     elif isinstance(hint, typing.NewType):
         inner = [hint.__supertype__]
     elif isinstance(hint, TypeVar):
-        inner = _values_of_variable(hint)
+        inner = values_of_variable(hint)
     elif getattr(origin, "_name", "") in _QUALIFIERS:
         inner = [arguments[0]]
     elif isinstance(alias, type) and alias in _ABSTRACT:
@@ -344,13 +345,6 @@ def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]
         return
     for part in inner:
         yield from _options(part, notes, place)
-
-
-def _values_of_variable(variable: Any) -> list[Any]:
-    """Return the types of a type variable that has no value: its default, or all that it allows."""
-    if getattr(variable, "has_default", bool)():
-        return [variable.__default__]
-    return [*variable.__constraints__] or [variable.__bound__ or Any]
 
 
 def plain_hint(hint: Any, place: str) -> Any:
@@ -400,6 +394,7 @@ def _with_tags(members: list[tuple[str | None, Form]], place: str) -> list[tuple
     """
     tagged = []
     wires = Counter(form.wires[:1] for _, form in members)
+    tuples = sum(form.tag == "tuple" for alias, form in members if alias is None)
     for alias, form in members:
         needs_tag = wires[form.wires[:1]] > 1
         if alias is not None and not needs_tag:
@@ -407,7 +402,9 @@ def _with_tags(members: list[tuple[str | None, Form]], place: str) -> list[tuple
                 f"{place} has a StoredAs inside of its hint. To rename the field, put the whole "
                 'hint into Annotated: Annotated[int | None, StoredAs("old")]'
             )
-        tagged.append(((form.tag if alias is None else alias) if needs_tag else "", form))
+        # The kind of a tuple includes its length.
+        tag = form.kind if form.tag == "tuple" and tuples > 1 else form.tag
+        tagged.append(((tag if alias is None else alias) if needs_tag else "", form))
     for name, count in Counter(tag or form.wires[:1] for tag, form in tagged).items():
         if count > 1:
             same = " and ".join(f.label for tag, f in tagged if (tag or f.wires[:1]) == name)

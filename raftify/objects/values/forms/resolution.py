@@ -143,6 +143,15 @@ def substitute(hint: Any, bound: Bindings) -> Any:
     return _replaced(hint, replace) if bound else hint
 
 
+def values_of_variable(variable: Any) -> list[Any]:
+    """Return the types of a type variable that has no value: its default, or all that it allows."""
+    if getattr(variable, "has_default", bool)():
+        hints = [variable.__default__]
+    else:
+        hints = [*variable.__constraints__] or [variable.__bound__ or Any]
+    return [_with_references(hint, variable.__module__) for hint in hints]
+
+
 def _replaced(hint: Any, replace: Callable[[Any], Any]) -> Any:
     """Return `hint` with `replace(part)` instead of each part that has no arguments."""
     origin, arguments = get_origin(hint), get_args(hint)
@@ -191,7 +200,8 @@ def _evaluating(place: str) -> Iterator[None]:
     except (NameError, TypeError, AttributeError, SyntaxError) as error:
         raise ConfigError(
             f"{place} has a hint that cannot be evaluated: {error}. Define or import each class "
-            "and alias of a hint at the top level of the module, and not only for type checkers"
+            "and alias of a hint at the top level of the module, and not only for type checkers. "
+            "If an alias is a string, write `Optional[Alias]` or `Union` instead of `|`"
         ) from None
 
 
