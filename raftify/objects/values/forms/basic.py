@@ -291,6 +291,9 @@ class ExtensionForm(Form):
 
     def write(self, value: Any, depth: int) -> Any:
         if type(value) not in self.types and real_class(type(value)) not in self.types:
+            # pydantic keeps an `HttpUrl` in a field of the type `AnyUrl`.
+            if self._code == Extension.TEXT and isinstance(value, self.types):
+                raise Mismatch(f"{self.wrong(value)}: convert it with `{self.label}(str(value))`")
             raise self.wrong(value)
         try:
             return Ext(self._code, self._pack(value))
