@@ -66,7 +66,7 @@ ANY_WORDING = {
     "raftify/objects/state/table.py: _collect": ["str(error).removeprefix(codec.place)"],
     "raftify/raft/config/config.py: load": ["str(error).removeprefix(_ERROR_PREFIX)"],
     # These remove the colon next to an empty text.
-    "raftify/objects/values/forms/classes.py: _run_pydantic": [
+    "raftify/objects/values/forms/pydantic_types.py: _describe": [
         """f"{'.'.join(map(str, problem['loc']))}: {problem['msg']}".removeprefix(': ')"""
     ],
     "raftify/objects/values/methods.py: describe_error": [

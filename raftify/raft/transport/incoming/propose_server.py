@@ -82,7 +82,7 @@ _MAX_RESULTS: Final = 256
 #: Seconds for which finished results can wait for the last proposal of their batch.
 _BATCH_WAIT: Final = 0.05
 #: The resource of the budget that counts the data of a caller's unfinished proposals.
-_PROPOSAL_BYTES: Final = "proposal bytes"
+_PROPOSAL_BYTES: Final = "proposal_bytes"
 
 #: The request id of a proposal, the size of its data, and the future of its result.
 _Request = tuple[int, int, asyncio.Future[bytes]]
