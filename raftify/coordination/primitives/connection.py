@@ -85,6 +85,9 @@ class Connection:
         self.on_close: dict[Callable[[], object], None] = {}
         #: The `Renewal` of the leases with each TTL.
         self.renewals: dict[float, Any] = {}
+        #: The prefix of the map and the version of the latest `Map.snapshot`. Its reader has seen
+        #: all changes with that version, which a number alone does not show.
+        self.last_snapshot = b"", 0
         #: Checks for all `ClusterWatch` objects that the cluster can still be reached.
         self._contact = Contact()
         #: The source of delays and request names. A `Random` would give all forked processes

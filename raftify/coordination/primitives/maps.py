@@ -396,6 +396,7 @@ class Map(Generic[V]):
                         Coordination.page, key, prefix_end(start), revision
                     )
                     items += map(self._item, kvs)
+                self._connection.last_snapshot = self._prefix, revision
                 return items, revision
 
     async def watch(
@@ -411,18 +412,19 @@ class Map(Generic[V]):
 
         Args:
             after: the last `Event` of an earlier watch, or a version from `snapshot` or `set`.
-                Do not pass `event.version`: the next events can have the same version.
             timeout: seconds for which the watch waits without a cluster; None for no limit.
 
         Raises:
             NoLeader: during the iteration, after `timeout`. Resume after the last event.
             ChangesLost: during the iteration. The store no longer has the next change, or has not
-                reached `after`. Continue with `snapshot`.
+                reached `after`. Or `after` is the version of several events, so it does not show
+                which of them you have seen. Continue with `snapshot`.
             Overloaded: during the iteration. The member has too many watches. Resume later.
             RaftifyError: see `Cluster`. Without `after`, the call needs a leader, like `get`.
         """
         key = self._key(prefix, "prefix")
         last_key = None
+        is_position = True
         if after is None:
             version = await self._connection.caller.read(Coordination.current_revision)
         elif isinstance(after, Event):
@@ -430,18 +432,22 @@ class Map(Generic[V]):
             last_key = after.key
         else:
             version = check_int("after", after)
-        return self._connection.watch(self._events(key, version, last_key), timeout)
+            is_position = not version or self._connection.last_snapshot == (self._prefix, version)
+        events = self._events(key, version, last_key, is_position=is_position)
+        return self._connection.watch(events, timeout)
 
     async def _events(
-        self, key: bytes, version: int, last_key: str | None
+        self, key: bytes, version: int, last_key: str | None, *, is_position: bool
     ) -> AsyncGenerator[Event[V], None]:
         """Yield the events after `version` for the store's keys that begin with `key`.
 
         One revision can change several keys, and the reader may have seen only some. So with
         `last_key`, the revision `version` is read again, and its events up to that key are skipped.
+        Without `is_position`, it is unknown what the reader has seen. The revision is then read
+        again, too, and must have at most one event.
         """
         connection = self._connection
-        start = version + 1 if last_key is None else version
+        start = version + 1 if is_position and last_key is None else version
         if version > await connection.read_with_retries(Coordination.current_revision):
             raise ChangesLost(
                 f"the cluster has not reached version {version}, which may be from an earlier "
@@ -452,7 +458,15 @@ class Map(Generic[V]):
                 while True:
                     kvs = [event.current for event in await stream.next()]
                     keys = [self._name(kv) for kv in kvs if kv.mod_revision == start]
-                    for kv in kvs[keys.index(last_key) + 1 if last_key in keys else 0 :]:
+                    if is_position:
+                        seen = keys.index(last_key) + 1 if last_key in keys else 0
+                    elif (seen := len(keys)) > 1:
+                        raise ChangesLost(
+                            f"{seen} events have version {version}, and you may have seen only "
+                            "some: pass the last event as `after`, not its version, or call "
+                            "`snapshot`, and watch after its version"
+                        )
+                    for kv in kvs[seen:]:
                         value = self._codec.decode(kv.value, kv.key) if kv.version else None
                         yield Event(self._name(kv), value, kv.mod_revision, not kv.version)
         except RevisionCompacted as error:

@@ -594,6 +594,25 @@ async def test_a_watch_resumes_within_a_revision(cluster: Cluster, probe: Probe)
 
 
 @connected
+async def test_a_version_with_several_changes_is_no_position(
+    cluster: Cluster, probe: Probe
+) -> None:
+    values = cluster.map("m", int)
+    events = await values.watch()
+    puts = tuple(TxnOp(put=Put(b"maps/m/%c" % key, b"1")) for key in b"ab")
+    await probe.call(Coordination.txn, Txn((), puts))
+    first = await anext(events)
+    ambiguous = await values.watch(after=first.version)
+    exact = [await values.watch(), await values.watch(prefix="a", after=first.version)]
+    _, version = await values.snapshot()
+    exact.append(await cluster.map("m", int).watch(after=version))
+    await values.set("again", 2)
+    with pytest.raises(ChangesLost, match="pass the last event"):
+        await anext(ambiguous)
+    assert [(await anext(watch)).key for watch in exact] == ["again"] * 3
+
+
+@connected
 async def test_closing_ends_holders_and_waiters(cluster: Cluster, probe: Probe) -> None:
     tasks = [asyncio.create_task(use(cluster.lock("a"), 2)) for _ in range(2)]
     await asyncio.sleep(1)
