@@ -76,7 +76,6 @@ class RemoteBackend:
 
     Attributes:
         client: the client for the next block. It connects at its first call.
-        addresses: those that the program has given.
         parts: the caller and the watches that use `client`. A block takes them and `client` away,
             and the following block creates new ones.
     """
@@ -89,7 +88,6 @@ class RemoteBackend:
     def _create(self) -> None:
         self.client = self._new_client()
         self.client.require_program(CoordinationMachine.program_names)
-        self.addresses = self.client.addresses()
         self.parts = StoreCaller(self.client), RemoteEvents(self.client, self._config)
 
     @asynccontextmanager

@@ -17,7 +17,7 @@ from contextlib import (
     closing,
     contextmanager,
 )
-from typing import Any, ClassVar, Final, Self, TypeVar, cast
+from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar, cast
 from unittest.mock import patch
 
 from raftify.concurrency.event_loop import RealTimeLoop
@@ -41,6 +41,7 @@ from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient
+from raftify.raft.config import Config
 from raftify.raft.peers import program_mismatch
 from raftify.raft.storage.memory import MemStorage
 from raftify.raft.transport.connection.channel import max_payload_bytes
@@ -68,8 +69,8 @@ class MemoryCluster:
     event loop. Each class gets one real member without data at its first use. Its periodic commands
     begin then. A base class uses the member of its subclass at the same address.
 
-    As in production, an address belongs to one class or to the coordination service. The first use
-    decides, and calls of the others raise PeerRejected.
+    As in production, an address belongs to one class or to the coordination service, and to one
+    `Config.cluster_id`. The first use decides, and calls of the others raise PeerRejected.
 
     The results of `connect` and `serve` share one empty coordination service. Its leases use the
     real time.
@@ -91,6 +92,8 @@ class MemoryCluster:
         self._service: _MemoryService | None = None
         #: The class that runs at each address, or `CoordinationMachine`.
         self._programs: dict[str, type] = {}
+        #: The `cluster_id` at each address, if a node or a client has named one.
+        self._cluster_ids: dict[str, str] = {}
         self._lock = threading.Lock()
         self._stack = ExitStack()
 
@@ -112,6 +115,7 @@ class MemoryCluster:
         self._loop = self._stack.enter_context(_LoopThread())
         self._stack.callback(self._members.clear)
         self._stack.callback(self._programs.clear)
+        self._stack.callback(self._cluster_ids.clear)
         self._stack.callback(self.clock._drivers.clear)
         self._stack.enter_context(patch.object(MemoryCluster, "_is_active", new=True))
         connection = property(
@@ -138,14 +142,14 @@ class MemoryCluster:
         opened = Connection._opened
         # The addresses of `connect`. They are checked at each call, because a real client
         # connects only then.
-        remote: dict[Connection, list[str]] = {}
+        remote: dict[Connection, _Place] = {}
 
         def parts(connection: Connection) -> tuple[_OnLoop, _MemoryService]:
             caller, _ = opened(connection)  # raises NodeStopped outside the block
             if isinstance(caller, StoreCaller):  # `blocking.connect` without a block
                 client = cast("RaftServiceClient", caller._target)
-                remote[connection] = client.addresses()
-            self._use_addresses(remote.get(connection, []), CoordinationMachine)
+                remote[connection] = _Place.of_client(client)
+            self._use_addresses(remote.get(connection, _Place([], "")), CoordinationMachine)
             service = self._coordination()
             return service.caller, service
 
@@ -153,11 +157,10 @@ class MemoryCluster:
         async def backend(cluster: Cluster) -> AsyncIterator[tuple[_OnLoop, _MemoryService]]:
             service = self._coordination()
             if cluster._member is None:
-                remote[cluster._connection] = cast("RemoteBackend", cluster._backend).addresses
+                client = cast("RemoteBackend", cluster._backend)._new_client()
+                remote[cluster._connection] = _Place.of_client(client)
             else:
-                self._use_addresses(
-                    _addresses_of_node(cluster._member._options), CoordinationMachine
-                )
+                self._use_addresses(_Place.of_node(cluster._member._options), CoordinationMachine)
                 _OnLoop(cluster.monitor, self._loop).follow(service.caller.raft.monitor)
             yield service.caller, service
 
@@ -187,10 +190,10 @@ class MemoryCluster:
 
     def _member(self, caller: StateCaller[Any]) -> _OnLoop:
         if isinstance(caller, Node):
-            addresses = _addresses_of_node(caller._open.keywords)
+            place = _Place.of_node(caller._open.keywords)
         else:
-            addresses = cast("Client[Any]", caller)._client.addresses()
-        kind = self._use_addresses(addresses, caller._definition.kind)
+            place = _Place.of_client(cast("Client[Any]", caller)._client)
+        kind = self._use_addresses(place, caller._definition.kind)
         if kind not in self._members:
             with self._lock:
                 if kind not in self._members:
@@ -201,15 +204,15 @@ class MemoryCluster:
             raise caller._definition.reloaded()
         return self._members[kind]
 
-    def _use_addresses(self, addresses: list[str], kind: type) -> type:
-        """Return the class that answers a caller of the class `kind` at `addresses`.
+    def _use_addresses(self, place: _Place, kind: type) -> type:
+        """Return the class that answers a caller of the class `kind` at `place`.
 
         Raises:
-            PeerRejected: an unrelated class, or the coordination service, runs there.
+            PeerRejected: an unrelated class, the coordination service or another cluster is there.
             ConfigError: the member there has a base class, so it would lack methods of `kind`.
         """
         with self._lock:
-            own = [address for address in addresses if address != _ADDRESS]
+            own = [address for address in place.addresses if address != _ADDRESS]
             used = [address for address in own if address in self._programs]
             # The members of `node` and `client` have no address, so they fit each one.
             subclasses = [other for other in self._members if issubclass(other, kind)]
@@ -219,15 +222,35 @@ class MemoryCluster:
                 _check_program(used[0], running, kind)
             else:
                 running = kind if kind in self._members else next(iter(unplaced), kind)
+            if place.cluster_id:
+                self._use_cluster_id(own, place.cluster_id)
             for address in own:
                 self._programs.setdefault(address, running)
             return running
 
+    def _use_cluster_id(self, addresses: list[str], wanted: str) -> None:
+        for address in addresses:
+            if (name := self._cluster_ids.get(address, wanted)) != wanted:
+                raise PeerRejected(f"{address}: a node of cluster {name!r}, not cluster {wanted!r}")
+        self._cluster_ids.update(dict.fromkeys(addresses, wanted))
 
-def _addresses_of_node(arguments: Mapping[str, Any]) -> list[str]:
-    """Return the addresses in the arguments of `Raft.open`."""
-    cluster = arguments["cluster"]
-    return [arguments["address"], *([cluster] if isinstance(cluster, str) else cluster)]
+
+class _Place(NamedTuple):
+    """The cluster that a node or a client asks for. An empty `cluster_id` accepts any name."""
+
+    addresses: list[str]
+    cluster_id: str
+
+    @classmethod
+    def of_node(cls, arguments: Mapping[str, Any]) -> _Place:
+        """Return the place in the arguments of `Raft.open`."""
+        cluster = arguments["cluster"]
+        others = [cluster] if isinstance(cluster, str) else cluster
+        return cls([arguments["address"], *others], (arguments["config"] or Config).cluster_id)
+
+    @classmethod
+    def of_client(cls, client: RaftServiceClient) -> _Place:
+        return cls(client.addresses(), client._endpoints._cluster_id)
 
 
 def _check_program(address: str, running: type, wanted: type) -> None:
