@@ -49,6 +49,9 @@ _CAN_BE_ZERO: Final = frozenset(
 )
 #: Settings that are stored as absolute paths.
 _PATHS: Final = ("log_dir", "compacted_log_dir", "bootstrap_from_snapshot")
+#: The absolute paths that the defaults have had. A program can change its working directory after
+#: it has created a `Config`, and the paths in it must still count as defaults.
+_default_paths: Final[set[tuple[str, object]]] = set()
 #: Options of the core that a node cannot use, with the reason.
 _ONLY_FOR_CORE: Final = {
     "applied": "the node finds the applied index itself",
@@ -260,7 +263,10 @@ class Config:
     def __setattr__(self, name: str, value: object) -> None:
         if name in _PATHS:
             with suppress(ConfigError):  # `validate` reports it, together with the other problems
+                is_default = value is getattr(Config, name)
                 value = user_path(name, value)
+                if is_default:
+                    _default_paths.add((name, value))
         super().__setattr__(name, value)
 
     def __post_init__(self) -> None:
@@ -447,3 +453,9 @@ class Config:
                 "can be sent"
             )
         return problems
+
+
+def has_default_path(config: Config, name: str) -> bool:
+    """Return True if the program has not chosen the path in the setting `name`."""
+    path = getattr(config, name)
+    return path == getattr(Config(), name) or (name, path) in _default_paths

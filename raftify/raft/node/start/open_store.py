@@ -48,6 +48,7 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.raft.config import Config
+from raftify.raft.config.config import has_default_path
 from raftify.raft.node.shared.state import NodeState
 from raftify.raft.node.snapshots.manager import open_archive
 from raftify.raft.node.start.discovery import ClusterSettings
@@ -149,6 +150,11 @@ def _check_settings_have_effect(storage: StableStorage, node_id: int, config: Co
         )
     if config.learner and node_id != INVALID_ID:
         raise ConfigError("learner has no effect with Raft.bootstrap: use Raft.open or add_learner")
+    if not config.archive_compacted_logs and not has_default_path(config, "compacted_log_dir"):
+        raise ConfigError(
+            "compacted_log_dir has no effect without the archive: set archive_compacted_logs, or "
+            "remove the directory from the settings"
+        )
     if not isinstance(storage, RecordStorage):
         return
     for name in ("lmdb_map_size", "entry_cache_bytes"):
@@ -224,7 +230,7 @@ def open_data_directory(
                 f"{setting} has no effect with Raft.open: remove it from the Config. The argument "
                 "`cluster` contains the nodes; Raft.bootstrap can start with a snapshot"
             )
-    if config.log_dir != Config().log_dir:
+    if not has_default_path(config, "log_dir"):
         raise ConfigError("log_dir has no effect with Raft.open: use the argument data_dir")
     storage = open_storage()
     try:

@@ -65,11 +65,23 @@ async def test_invalid_arguments(wrong: dict[str, Any], message: str, tmp_path: 
         {"entry_cache_bytes": 0},
         {"raft_config": RaftConfig(id=2)},
         {"learner": True},
+        {"compacted_log_dir": "archive"},
     ],
 )
 def test_bootstrap_rejects_settings_without_effect(setting: dict[str, Any], tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=f"{next(iter(setting))}.* has no effect"):
         Raft.bootstrap(1, "127.0.0.1:1", LmdbStorage.create(tmp_path), Tally(), Config(**setting))
+
+
+@pytest.mark.real
+async def test_a_default_path_stays_one_in_another_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config = Config()
+    monkeypatch.chdir(tmp_path)
+    address = free_address()
+    async with Raft.open(Tally(), address=address, cluster=address, data_dir="data", config=config):
+        assert (tmp_path / "data").exists()
 
 
 async def test_the_state_machine_is_checked(tmp_path: Path) -> None:
