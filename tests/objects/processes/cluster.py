@@ -6,18 +6,20 @@ import asyncio
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from os import environ
 from pathlib import Path
 from typing import Generic, TypeVar
 
 from examples.support.children import TOP
 from raftify import Client
+from raftify.errors import PeerUnreachable
 from tests.objects.processes import member
 from tests.objects.processes.ledger import Ledger
 from tests.support.forked_python import PYTHON
 from tests.support.ports import free_address
 from tests.support.programs import end, read_until
+from tests.support.states import read_one_member
 
 L = TypeVar("L", bound=Ledger)
 T = TypeVar("T")
@@ -91,13 +93,15 @@ class ThreeProcesses(Generic[L]):
         return first
 
     async def _read(self, i: int, revision: int, query: Callable[[L], T]) -> T:
-        own = self.clients[i].with_options(stale=True, timeout=TIMEOUT)
+        address = self.addresses[i]
         async with asyncio.timeout(TIMEOUT):
             while True:
                 assert self.processes[i].returncode is None
-                pid, applied = await own.read(Ledger.position)
-                if pid == self.processes[i].pid and applied >= revision:
-                    return await own.read(query)
+                with suppress(PeerUnreachable):  # it has no data yet, or rebuilds its records
+                    pid, applied = await read_one_member(self._kind, address, Ledger.position)
+                    assert pid == self.processes[i].pid
+                    if applied >= revision:
+                        return await read_one_member(self._kind, address, query)
                 await asyncio.sleep(0.02)  # another process applies the entries
 
 
