@@ -51,6 +51,7 @@ from raftify.errors import (
 from raftify.errors.arguments import as_list, check_bool, text
 from raftify.errors.arguments import seconds as checked_seconds
 from raftify.errors.effects import EarlierEffect
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.raft.client.leader_call import LeaderCall, NodeRequest
@@ -367,9 +368,12 @@ class RaftServiceClient(MembershipChanges):
         if endpoints.leader is None:
             # The search finds the client's cluster and its members.
             await endpoints.find_leader(PROBE_TIMEOUT)
-        if not endpoints.has_cluster():  # an address could belong to another program
-            answers = endpoints.describe_answers(started)
-            raise endpoints.rejection_by_all(started) or NoLeader(f"found no member: {answers}")
+        # An address could belong to another program, also after it was that of a member.
+        rejection = endpoints.rejection_by_all(started)
+        if rejection and rejection.reason is ErrorReason.OTHER_PROGRAM:
+            raise rejection
+        if not endpoints.has_cluster():
+            raise rejection or NoLeader(f"found no member: {endpoints.describe_answers(started)}")
         counts = Counter(stream.address for stream in self._streams)
         addresses = [a for a in endpoints.addresses() if counts[a] < MAX_STREAMS_PER_MEMBER]
         if not addresses:
