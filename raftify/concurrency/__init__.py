@@ -1,1 +1,1 @@
-"""Event loops, tasks, threads and processes. This code does not depend on Raft."""
+"""Event loops, clocks, tasks, threads and processes. This code does not depend on Raft."""

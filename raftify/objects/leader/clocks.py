@@ -9,7 +9,7 @@ leader writes an entry every 10 s (`executor.py`).
 A timer that has run early cannot be undone, so a wrong wall clock must not reach the commands. The
 members measure each other's clocks (`Raft.majority_clock`). If the clock of this member is more
 than `MAX_SKEW` ahead of a majority or behind it, the member uses the nearest clock of that
-majority. This needs three voters. `state/clocks.py` has the rules for the remaining cases.
+majority. This needs three voters. `concurrency/wall_clock.py` has all rules.
 
 The first measurement takes up to three election timeouts. If the clock is far from the stored time,
 either it is wrong or the cluster was down. Only then do the reads of a new process and the commands
@@ -30,7 +30,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
-from raftify.objects.state.clocks import MAX_SKEW, is_unset, time_after
+from raftify.concurrency.wall_clock import MAX_SKEW, checked_time, is_unset, time_after
 from raftify.objects.store.records import Head
 from raftify.objects.store.replica import Replica
 
@@ -92,22 +92,12 @@ class MemberClocks:
     def time_and_monotonic(self) -> tuple[float, float]:
         """Return the wall clock, or that of a majority, and the monotonic clock."""
         time, monotonic = self._machine()
-        return self._checked(time), monotonic
+        return checked_time(time, self._majority()), monotonic
 
     def time_and_elapsed(self) -> tuple[float, float]:
         """Return the wall clock, or that of a majority, and the elapsed time."""
         time, monotonic = self._machine()
-        return self._checked(time), monotonic + self.elapsed_offset
-
-    def _checked(self, time: float) -> float:
-        """Return `time`, or the nearest clock of a majority that overrules it."""
-        if (bounds := self._majority()) is None:
-            return time
-        earliest, latest = bounds
-        # A test that freezes the date expects it at once, and not after the next measurement.
-        if earliest - MAX_SKEW <= time <= latest + MAX_SKEW or is_wall_clock_replaced():
-            return time
-        return earliest if time < earliest else latest
+        return checked_time(time, self._majority()), monotonic + self.elapsed_offset
 
     async def wait_for_majority(self) -> None:
         """Wait for the first measurement of the other clocks, if this clock can be wrong."""
@@ -123,7 +113,7 @@ class MemberClocks:
     def find_problem(self) -> str:
         """Return a warning about the wall clock of this leader, or "". A jump is reported once."""
         own, monotonic = self._machine()
-        time = self._checked(own)
+        time = checked_time(own, self._majority())
         stored = self._replica.head.time
         jump = 0.0 if self._wall_offset is None else time - monotonic - self._wall_offset
         self._wall_offset = time - monotonic

@@ -9,7 +9,6 @@ definition.py   the fields and methods of a class
 environment.py  the decimal settings and context variables that the code of a class finds
 table.py        `Table`
 context.py      `context`, and the limits of a running command
-clocks.py       the rules for `context().now`
 jobs/           `effect`, `Cron`, and the jobs that a command schedules or cancels
 overlay.py      uncommitted changes on top of the records
 """

@@ -8,6 +8,7 @@ from datetime import datetime
 from typing import Any
 
 from raftify import State, command
+from raftify.concurrency.wall_clock import time_after
 from raftify.objects.jobs.idempotency import key_header, run_with_key
 from raftify.objects.jobs.steps import (
     Claim,
@@ -18,7 +19,6 @@ from raftify.objects.jobs.steps import (
     decode_claimed,
 )
 from raftify.objects.prefixes import KEY_PREFIX
-from raftify.objects.state.clocks import time_after
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.transaction import CommandOutcome, run_command, run_function

@@ -1,4 +1,4 @@
-"""The rules for `context().now`, which commands, reads and the test tools share.
+"""The rules for a stored time, such as `context().now`, if wall clocks can be wrong.
 
 Wall clocks differ a little, so a new leader can be behind the last one. `now` should not go back
 then. But if it never went back, one command on a clock that is ten years ahead would stop it for
@@ -10,7 +10,10 @@ For example, the stored time is 12:00:00. A leader whose clock shows 11:59:30 gi
 
 A machine without a battery for its clock starts in 1970. If `now` followed it, all expired logins
 would be valid again. So such a clock counts as *unset*: the stored time stays, and code that needs
-the time fails. `leader/clocks.py` has the clocks of a running member.
+the time fails.
+
+A machine that knows the clocks of a majority of the others does not need these rules for its own
+errors: if it differs by more than `MAX_SKEW`, it uses the nearest clock of that majority.
 
 Invariants:
 
@@ -21,6 +24,8 @@ Invariants:
 from __future__ import annotations
 
 from typing import Final
+
+from raftify.concurrency.event_loop import is_wall_clock_replaced
 
 #: Seconds by which two wall clocks can differ, before one of them counts as wrong.
 MAX_SKEW: Final = 60.0
@@ -39,3 +44,18 @@ def time_after(stored: float, wall_clock: float) -> float:
     if stored - MAX_SKEW <= wall_clock < stored or is_unset(stored, wall_clock):
         return stored
     return wall_clock
+
+
+def checked_time(wall_clock: float, bounds: tuple[float, float] | None) -> float:
+    """Return `wall_clock`, or the nearest clock of a majority that overrules it.
+
+    Args:
+        bounds: the result of `Raft.majority_clock`.
+    """
+    if bounds is None:
+        return wall_clock
+    earliest, latest = bounds
+    # A test that freezes the date expects it at once, and not after the next measurement.
+    if earliest - MAX_SKEW <= wall_clock <= latest + MAX_SKEW or is_wall_clock_replaced():
+        return wall_clock
+    return earliest if wall_clock < earliest else latest
