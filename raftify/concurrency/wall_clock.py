@@ -18,7 +18,7 @@ errors: if it differs by more than `MAX_SKEW`, it uses the nearest clock of that
 Invariants:
 
 - From one command to the next, `now` goes back by more than `MAX_SKEW`, or not at all.
-- An unset clock never changes the stored time.
+- An unset clock never changes the stored time, and overrules no clock that is set.
 """
 
 from __future__ import annotations
@@ -57,5 +57,8 @@ def checked_time(wall_clock: float, bounds: tuple[float, float] | None) -> float
     earliest, latest = bounds
     # A test that freezes the date expects it at once, and not after the next measurement.
     if earliest - MAX_SKEW <= wall_clock <= latest + MAX_SKEW or is_wall_clock_replaced():
+        return wall_clock
+    # After a power failure, all machines without a battery agree on the same wrong time.
+    if is_unset(wall_clock, latest):
         return wall_clock
     return earliest if wall_clock < earliest else latest

@@ -13,7 +13,8 @@ majority. This needs three voters. `concurrency/wall_clock.py` has all rules.
 
 The first measurement takes up to three election timeouts. If the clock is far from the stored time,
 either it is wrong or the cluster was down. Only then do the reads of a new process and the commands
-of a new leader wait for the measurement.
+of a new leader wait for the measurement. The wait has a limit, and begins again with each new
+leader, because the other members can start much later than this one.
 
 Invariants:
 
@@ -33,6 +34,7 @@ from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.wall_clock import MAX_SKEW, checked_time, is_unset, time_after
 from raftify.objects.store.records import Head
 from raftify.objects.store.replica import Replica
+from raftify.raft.api.raft import Raft
 
 #: The longest wait for the clocks of the other members, in election timeouts. It has a limit,
 #: because these members can be down.
@@ -46,23 +48,24 @@ class MemberClocks:
 
     Args:
         machine: returns the wall clock and a monotonic clock. Any thread can call it.
-        majority: `Raft.majority_clock`.
     """
 
     def __init__(
         self,
-        replica: Replica,
+        raft: Raft[Replica],
         machine: Callable[[], tuple[float, float]],
-        majority: Callable[[], tuple[float, float] | None],
         election_timeout: float,
     ) -> None:
-        self._replica = replica
+        replica = self._replica = raft.state_machine()
         self._machine = machine
-        self._majority = majority
+        self._majority = raft.majority_clock
+        self._leader_id = raft.get_leader_id
         self._loop = asyncio.get_running_loop()
         self._wait_seconds = _WAIT_TIMEOUTS * election_timeout
         #: The end of the wait for the other clocks, on the clock of the event loop.
         self._wait_until = self._loop.time() + self._wait_seconds
+        #: The leader with which that wait has last begun again.
+        self._last_leader_id = 0
         #: The elapsed time minus the monotonic clock: by the last applied entry, and for the term
         #: in which this member leads.
         self._applied_offset = 0.0
@@ -84,7 +87,6 @@ class MemberClocks:
     def begin_term(self) -> None:
         """Measure the elapsed time as the leader. All entries of earlier terms must be applied."""
         self._term_offset = self._applied_offset
-        self._wait_until = self._loop.time() + self._wait_seconds
 
     def end_term(self) -> None:
         self._term_offset = None
@@ -105,10 +107,14 @@ class MemberClocks:
             await asyncio.sleep(_CHECK_INTERVAL)
 
     def _must_wait(self) -> bool:
-        if self._loop.time() >= self._wait_until or self._majority() is not None:
-            return False
         stored = self._replica.head.time
-        return stored > 0 and abs(self._machine()[0] - stored) > MAX_SKEW
+        is_far = stored > 0 and abs(self._machine()[0] - stored) > MAX_SKEW
+        if not is_far or self._majority() is not None:
+            return False
+        if (leader_id := self._leader_id()) not in (0, self._last_leader_id):
+            self._last_leader_id = leader_id
+            self._wait_until = self._loop.time() + self._wait_seconds
+        return self._loop.time() < self._wait_until
 
     def find_problem(self) -> str:
         """Return a warning about the wall clock of this leader, or "". A jump is reported once."""
