@@ -1,4 +1,4 @@
-"""The rules for a stored time, such as `context().now`, if wall clocks can be wrong.
+"""The rules for the stored times `context().now` and `entry_time`, if wall clocks can be wrong.
 
 Wall clocks differ a little, so a new leader can be behind the last one. `now` should not go back
 then. But if it never went back, one command on a clock that is ten years ahead would stop it for
@@ -10,7 +10,7 @@ For example, the stored time is 12:00:00. A leader whose clock shows 11:59:30 gi
 
 A machine without a battery for its clock starts in 1970. If `now` followed it, all expired logins
 would be valid again. So such a clock counts as *unset*: the stored time stays, and code that needs
-the time fails.
+`now` fails.
 
 A machine that knows the clocks of a majority of the others does not need these rules for its own
 errors: if it differs by more than `MAX_SKEW`, it uses the nearest clock of that majority.

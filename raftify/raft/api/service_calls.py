@@ -9,7 +9,6 @@ it has computed from an old state.
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Collection
 from typing import Any
 
@@ -202,13 +201,8 @@ class ServiceCalls:
         Returns:
             None until this process has measured the clocks of enough voters.
         """
-        state = self._node.state
-        if len(state.membership.conf_state.voters) < 3:
-            return -math.inf, math.inf
-        if (bounds := self._node.context.activity.clock_bounds) is None:
-            return None
-        now = state.check_loop().time()
-        return now + bounds[0], now + bounds[1]
+        self._node.state.check_loop()
+        return self._node.context.majority_clock()
 
     def leadership(self, term: int) -> Leadership:
         """Return the calls that only the leader of `term` can make, for `on_leader_change`.

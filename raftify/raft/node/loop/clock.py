@@ -4,7 +4,8 @@ All members must see the same time when they apply an entry, so they cannot read
 Instead, the leader writes a *stamp* into entries with a session header (`sessions.py`), directly
 before it appends them. Other entries are not changed. A stamp has two times:
 
-- The leader's wall clock, for timestamps.
+- The leader's wall clock, for timestamps. A majority of the voters overrules a wrong one
+  (`concurrency/wall_clock.py`).
 - The monotonic time since this leader's previous stamp, or since its election. The `SessionTable`
   of each member adds these values up to the *elapsed time*, with which sessions and leases expire.
 
@@ -34,6 +35,7 @@ import zlib
 from collections.abc import Sequence
 from typing import Final
 
+from raftify.concurrency.wall_clock import checked_time
 from raftify.errors.sessions import EXPIRY_INTERVAL
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.sessions import (
@@ -88,7 +90,8 @@ class LeaderClock:
         # Until then it is that of an earlier term, so the stamp adds no elapsed time.
         is_known = state.is_leader and state.term == context.raw.term
         start = max(self._last_stamp, context.activity.leader_since) if is_known else now
-        time = max(int(context.wall_clock() * MICROSECONDS), 1)
+        wall_clock = checked_time(context.wall_clock(), context.majority_clock())
+        time = max(int(wall_clock * MICROSECONDS), 1)
         delta = max(int((now - start) * MICROSECONDS), 0)
         cluster = zlib.crc32(state.cluster_uid.encode())
         stamped = list(payloads)

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
@@ -163,3 +164,12 @@ class NodeContext:
     logger: logging.Logger
     #: Returns the seconds since the Unix epoch.
     wall_clock: Callable[[], float]
+
+    def majority_clock(self) -> tuple[float, float] | None:
+        """See `Raft.majority_clock`. Call it on the event loop."""
+        if len(self.state.membership.conf_state.voters) < 3:
+            return -math.inf, math.inf
+        if (bounds := self.activity.clock_bounds) is None:
+            return None
+        now = asyncio.get_running_loop().time()
+        return now + bounds[0], now + bounds[1]
