@@ -38,6 +38,13 @@ monotonic: Final[Callable[[], float]] = (
     if hasattr(time, "clock_gettime")
     else partial(time.monotonic)
 )
+#: Like `monotonic`, but it continues while the machine is suspended. On macOS, CLOCK_MONOTONIC does
+#: so, and on Windows `time.monotonic`.
+boot_clock: Final[Callable[[], float]] = (
+    partial(time.clock_gettime, getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+    if hasattr(time, "clock_gettime")
+    else partial(time.monotonic)
+)
 
 #: Is set by `tune_interpreter`. Only then may a node run the garbage collector, which stops all
 #: threads of the program and runs its finalizers.

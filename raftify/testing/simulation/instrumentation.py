@@ -54,6 +54,8 @@ class InstrumentedNode(RaftNode[Machine_co]):
 
     #: Seconds by which the wall clock of this process is wrong.
     wall_clock_offset = 0.0
+    #: Seconds for which its machine has been suspended. The event loop has not counted them.
+    suspended_seconds = 0.0
 
     def __init__(self, hooks: Hooks, **parts: Any) -> None:
         self._hooks = hooks
@@ -69,6 +71,9 @@ class InstrumentedNode(RaftNode[Machine_co]):
 
     def _wall_clock(self) -> float:
         return WALL_CLOCK_START + self.wall_clock_offset + asyncio.get_running_loop().time()
+
+    def _boot_clock(self) -> float:
+        return self.suspended_seconds + asyncio.get_running_loop().time()
 
     def _cpu_clock(self) -> float:
         return 0.0  # code takes no virtual time

@@ -164,12 +164,14 @@ class NodeContext:
     logger: logging.Logger
     #: Returns the seconds since the Unix epoch.
     wall_clock: Callable[[], float]
+    #: Returns the seconds of a monotonic clock that continues while the machine is suspended.
+    boot_clock: Callable[[], float]
 
     def majority_clock(self) -> tuple[float, float] | None:
-        """See `Raft.majority_clock`. Call it on the event loop."""
+        """See `Raft.majority_clock`."""
         if len(self.state.membership.conf_state.voters) < 3:
             return -math.inf, math.inf
         if (bounds := self.activity.clock_bounds) is None:
             return None
-        now = asyncio.get_running_loop().time()
+        now = self.boot_clock()
         return now + bounds[0], now + bounds[1]
