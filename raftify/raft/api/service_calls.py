@@ -119,12 +119,12 @@ class Leadership:
     def versions(self) -> dict[int, bytes]:
         """Return the `program_version` of each reachable member, also of this one, by its id.
 
-        A member is missing when its connection has failed, or after an election timeout without a
-        message. Before its first message, a member has an empty version. So a new leader does not
-        overlook a member that it has not heard from yet.
+        Another member is missing when it is stopping, when its connection has failed, or after an
+        election timeout without a message. Before its first message, a member has an empty version.
+        So a new leader does not overlook a member that it has not heard from yet.
         """
         activity = self._node.context.activity
-        members = sorted(self._node.state.membership.member_ids())
+        members = sorted(self._node.state.membership.member_ids() - activity.stopping)
         versions = {i: activity.version_of(i) for i in members if not activity.is_inactive(i)}
         return {i: version for i, version in versions.items() if version is not None}
 

@@ -292,6 +292,7 @@ def add_message(batch: pb.MessageBatch, message: Message) -> pb.RawMessage:
         reserve_bytes=message.reserve_bytes,
         applied=message.applied,
         disputes_state=message.disputes_state,
+        is_stopping=message.is_stopping,
     )
     setattr(wire, "from", message.from_)
     if message.snapshot is not None:
@@ -328,6 +329,7 @@ def message_from_wire(wire: pb.RawMessage) -> Message:
         reserve_bytes=wire.reserve_bytes,
         applied=wire.applied,
         disputes_state=wire.disputes_state,
+        is_stopping=wire.is_stopping,
     )
 
 

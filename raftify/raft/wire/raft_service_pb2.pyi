@@ -11,7 +11,7 @@ class Empty(_message.Message):
     def __init__(self) -> None: ...
 
 class RawMessage(_message.Message):
-    __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends", "reserve_bytes", "applied", "disputes_state")
+    __slots__ = ("msg_type", "to", "term", "log_term", "index", "entries", "commit", "snapshot", "reject", "reject_hint", "context", "request_snapshot", "commit_term", "priority", "available_bytes", "pause_appends", "reserve_bytes", "applied", "disputes_state", "is_stopping")
     MSG_TYPE_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
@@ -32,6 +32,7 @@ class RawMessage(_message.Message):
     RESERVE_BYTES_FIELD_NUMBER: _ClassVar[int]
     APPLIED_FIELD_NUMBER: _ClassVar[int]
     DISPUTES_STATE_FIELD_NUMBER: _ClassVar[int]
+    IS_STOPPING_FIELD_NUMBER: _ClassVar[int]
     msg_type: _eraftpb_pb2.MessageType
     to: int
     term: int
@@ -51,7 +52,8 @@ class RawMessage(_message.Message):
     reserve_bytes: int
     applied: int
     disputes_state: bool
-    def __init__(self, msg_type: _Optional[_Union[_eraftpb_pb2.MessageType, str]] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., entries: _Optional[_Iterable[bytes]] = ..., commit: _Optional[int] = ..., snapshot: _Optional[_Union[_eraftpb_pb2.Snapshot, _Mapping]] = ..., reject: bool = ..., reject_hint: _Optional[int] = ..., context: _Optional[bytes] = ..., request_snapshot: _Optional[int] = ..., commit_term: _Optional[int] = ..., priority: _Optional[int] = ..., available_bytes: _Optional[int] = ..., pause_appends: bool = ..., reserve_bytes: _Optional[int] = ..., applied: _Optional[int] = ..., disputes_state: bool = ..., **kwargs) -> None: ...
+    is_stopping: bool
+    def __init__(self, msg_type: _Optional[_Union[_eraftpb_pb2.MessageType, str]] = ..., to: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., entries: _Optional[_Iterable[bytes]] = ..., commit: _Optional[int] = ..., snapshot: _Optional[_Union[_eraftpb_pb2.Snapshot, _Mapping]] = ..., reject: bool = ..., reject_hint: _Optional[int] = ..., context: _Optional[bytes] = ..., request_snapshot: _Optional[int] = ..., commit_term: _Optional[int] = ..., priority: _Optional[int] = ..., available_bytes: _Optional[int] = ..., pause_appends: bool = ..., reserve_bytes: _Optional[int] = ..., applied: _Optional[int] = ..., disputes_state: bool = ..., is_stopping: bool = ..., **kwargs) -> None: ...
 
 class MessageBatch(_message.Message):
     __slots__ = ("messages", "crc32", "piece", "is_last_piece")

@@ -349,6 +349,7 @@ def _ignores_stalled_disk(context: RunContext, node: SimulatedNode) -> bool:
             conf.voters_outgoing or runtime.state.is_quitting or runtime.automatic_transfer.attempts
         )
         and health.is_degraded(node.id, ProblemKind.DISK)
+        and others.isdisjoint(runtime.context.activity.stopping)
         and all(i in health.members and not health.is_suspect(i) for i in others)
         and all((node.last_contact_seconds(i) or 0) < timeout / 2 for i in others)
     )

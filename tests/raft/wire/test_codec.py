@@ -78,6 +78,7 @@ messages = st.builds(
     pause_appends=st.booleans(),
     applied=u64,
     disputes_state=st.booleans(),
+    is_stopping=st.booleans(),
 )
 
 

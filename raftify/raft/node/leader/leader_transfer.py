@@ -5,27 +5,36 @@ asks it to campaign. This module chooses the target, starts the transfer, and wa
 Writes stop meanwhile, so a bad target costs an election timeout, or more with slow disks. The
 callers decide when a transfer is needed, for example `AutomaticTransfer` and the shutdown.
 
-`choose` ranks the *active* voters: those that were not silent for an election timeout. For a new
-leader, all voters are active at first. The most important criterion is that a voter is *ready*: it
-has the entries that were committed half an election timeout ago, no transfer to it has failed
-recently, and it has not reported in its health probe that it cannot lead. Then `choose` prefers, in
-this order, a voter that runs the leader's program version, is not much slower than others, has a
-higher priority, has just finished a snapshot (if the caller says so), and has the longest log.
+`choose` ranks the *active* voters: those that are not stopping, and were not silent for an election
+timeout. For a new leader, all voters are active at first. The most important criterion is that a
+voter is *ready*: it has the entries that were committed half an election timeout ago, no transfer
+to it has failed recently, and it has not reported in its health probe that it cannot lead. Then
+`choose` prefers, in this order, a voter that runs the leader's program version, is not much slower
+than others, has a higher priority, has just finished a snapshot (if the caller says so), and has
+the longest log.
 
 Example: leader 1 shuts down. Node 2 has the higher priority, but lags by some seconds. So node 3 is
 chosen. If the connection to node 3 fails during the transfer, node 1 aborts it at once. Node 3 then
 does not count as ready for ten election timeouts.
 
+A member still follows the leader for some time after `quit`, for example during `Service.stop`. If
+it campaigned then, it would end the leader's term and stop, and the cluster would have no leader
+for an election timeout. A health probe would report the stop up to an election timeout too late. So
+the member sets `Message.is_stopping` in its responses, and `RaftLoop` ignores a request to
+campaign. If the transfer has begun already, the leader aborts it at the next response. If the
+campaign has begun before `quit`, the member completes it, and then transfers the leadership again.
+
 `transfer` serves the calls of users, and raises an error if the target does not become leader. A
-target that the user names need not be active or ready. The other `transfer_...` methods serve the
-parts of the node. They make at most one attempt, and ignore a failure. `transfer_unless_recent`
-makes none shortly after its last one, and `transfer_before_shutdown` none unless the other active
-voters are a quorum.
+target that the user names need not be active or ready, but one that is stopping is refused. The
+other `transfer_...` methods serve the parts of the node. They make at most one attempt, and ignore
+a failure. `transfer_unless_recent` makes none shortly after its last one, and
+`transfer_before_shutdown` none unless the other active voters are a quorum.
 
 Invariants:
 
 - Only a voter of the incoming configuration becomes a target, never a learner or an outgoing voter.
 - `choose` never returns an inactive voter. If no candidate is ready, it still returns the best one.
+- A transfer to a voter that is stopping does not end the term of the leader.
 - `transfer` returns only when this node knows that the target leads.
 - A transfer that has begun never ends with `Rejected`. The target can still receive the request to
   campaign after the leader has aborted the transfer.
@@ -40,7 +49,7 @@ from contextlib import suppress
 from typing import Final
 
 from raftify.concurrency.tasks import Deadline
-from raftify.core.types import INVALID_ID
+from raftify.core.types import INVALID_ID, Role
 from raftify.errors import NotLeader, OutcomeUnknown, RaftifyError, TransferRejected
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import label_of
@@ -123,7 +132,7 @@ class LeaderTransfer:
             i: progress.matched
             for i, progress in self._raw.status().progress.items()
             if i != own_id and (i in conf.voters or i in conf.voters_outgoing)
-            if not self._activity.is_inactive(i)
+            if not self._activity.is_inactive(i) and i not in self._activity.stopping
         }  # fmt: skip
 
     def able_voters(self) -> set[int]:
@@ -147,7 +156,7 @@ class LeaderTransfer:
         With `to` 0, use `choose`.
 
         Raises:
-            TransferRejected: `to` is not a voter, or no other voter is active.
+            TransferRejected: `to` is not a voter or is stopping, or no other voter is active.
             OutcomeUnknown: `to` did not become leader within one election timeout (more if the
                 disks are slow), or another node was elected.
             DeadlineExceeded: not finished within `timeout` seconds.
@@ -188,7 +197,17 @@ class LeaderTransfer:
         """Like `transfer_to_best`, but only if the other voters have a quorum without this node.
 
         Otherwise the new leader would accept proposals that it cannot commit.
+
+        A candidate first waits for the result of its election, for at most an election timeout. Its
+        vote requests end the term of the last leader, so its stop would leave no leader.
         """
+        state = self._state
+        with suppress(RaftifyError):
+            await state.wait_until(
+                lambda: state.role is not Role.CANDIDATE,
+                timeout=self._config.election_timeout,
+                what="the election",
+            )
         if self._state.is_leader and self._raw.has_quorum(self.active_voters()):
             await self.transfer_to_best()
 
@@ -203,21 +222,36 @@ class LeaderTransfer:
         seconds = _FLUSHES_PER_TRANSFER * min(*flushes, config.disk_stall_timeout)
         return 1 + round(seconds / config.election_timeout)
 
+    def _is_stopping(self, node_id: int) -> bool:
+        """Return True if a member is stopping and still connected. Later, it may be restarting."""
+        return node_id in self._activity.stopping and self._activity.version_of(node_id) is not None
+
+    def _check_target(self, to: int) -> None:
+        """Raise TransferRejected if `to` cannot become leader. 0 means that no voter was found."""
+        state = self._state
+        if not to:
+            raise TransferRejected(
+                "no other voter was active within the last election timeout, so none can "
+                "become leader: start or add one first"
+            )
+        if to not in state.membership.conf_state.voters:
+            role = "voter" if to in state.membership.peers else "member"
+            raise TransferRejected(
+                f"{label_of(state.membership, to)} is not a {role}, so it cannot lead"
+            )
+        if self._is_stopping(to):
+            raise TransferRejected(
+                f"{label_of(state.membership, to)} is stopping, so it cannot lead: choose "
+                "another voter, or wait for its restart"
+            )
+
     async def _transfer(self, choose: Callable[[], int], timeout: float) -> int:
         """Transfer leadership to the result of `choose`, which runs on the task of RaftLoop."""
         state = self._state
 
         def start(future: asyncio.Future[int], _deadline: float) -> None:
-            if not (to := choose()):
-                raise TransferRejected(
-                    "no other voter was active within the last election timeout, so none can "
-                    "become leader: start or add one first"
-                )
-            if to not in state.membership.conf_state.voters:
-                role = "voter" if to in state.membership.peers else "member"
-                raise TransferRejected(
-                    f"{label_of(state.membership, to)} is not a {role}, so it cannot lead"
-                )
+            to = choose()
+            self._check_target(to)
             self._raw.transfer_leader(to, self._election_timeouts(to))
             future.set_result(to)
 
@@ -229,7 +263,8 @@ class LeaderTransfer:
         why = "within one election timeout"
 
         def is_lost() -> bool:
-            return was_connected and self._activity.version_of(to) is None
+            is_disconnected = was_connected and self._activity.version_of(to) is None
+            return is_disconnected or self._is_stopping(to)
 
         def abort(future: asyncio.Future[None], _deadline: float) -> None:
             if self._raw.lead_transferee == to:
@@ -244,6 +279,8 @@ class LeaderTransfer:
         if self._raw.lead_transferee == to:
             # The target is lost. A transfer to this node itself aborts, so that writes continue.
             why = "before its connection failed"
+            if self._is_stopping(to):
+                why = "because it is stopping"
             with suppress(NotLeader):
                 await self._executor.submit(abort, deadline.remaining())
         if state.leader_id == state.node_id:

@@ -7,7 +7,8 @@ the state machine, so that none of them delays heartbeats. Other tasks reach it 
 
 1. It passes the messages of peers to the core. It filters them first: health probes go to
    `on_probe`, and the storage quota can shorten an append. Proposals, reads and transfers that
-   arrive as Raft messages are ignored, because members send these requests as RPCs.
+   arrive as Raft messages are ignored, because members send these requests as RPCs. A node
+   that is stopping ignores the leader's request to campaign (see `LeaderTransfer`).
 2. It runs the queued function calls, and passes proposals and reads to the core.
 3. It lets `CatchUpPacer` send old entries to followers.
 4. If a tick is due, it expires deadlines, and advances the timers of the core unless `SlowDisks` or
@@ -184,8 +185,10 @@ class RaftLoop:
                     message.msg_type in REPORTS and message.term == self._raw.term
                 ):
                     self._activity.record_contact(message.from_, now)
-                if message.msg_type in _FORWARDED:
-                    self._logger.debug("ignored a forwarded %s", message.msg_type.name)
+                if message.msg_type in _FORWARDED or (
+                    self._state.is_quitting and message.msg_type is MessageType.TIMEOUT_NOW
+                ):
+                    self._logger.debug("ignored %s", message.msg_type.name)
                     continue
                 if self.first_log is not None and message.msg_type in _FIRST_MESSAGES:
                     first, self.first_log = self.first_log, None
@@ -357,6 +360,7 @@ class RaftLoop:
             if message.msg_type in REPORTS:  # for `PeerActivity.record_state` on the leader
                 message.applied = self._state.applied
                 message.disputes_state = self._applier.is_disputed
+                message.is_stopping = self._state.is_quitting
         self._quota.on_ready(ready.number, ready.persisted_messages)
         self._slow_disks.on_ready(ready)
         self._log.add_in_flight(ready.number, snapshot, ready.entries)

@@ -136,7 +136,7 @@ class PeerServiceImpl:
         if handshake.from_id in self._state.membership.peers:
             activity = self._context.activity
             activity.feature_levels[handshake.from_id] = handshake.max_feature_level
-            activity.program_versions[handshake.from_id] = handshake.program_version
+            activity.record_version(handshake.from_id, handshake.program_version)
         if handshake.from_address:
             self._context.addresses.record_address(handshake.from_id, handshake.from_address)
 

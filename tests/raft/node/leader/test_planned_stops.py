@@ -10,8 +10,10 @@ from contextlib import suppress
 
 import pytest
 
-from raftify.errors import ConfigError, NodeStopped, TransferRejected
+from raftify.core.types import Role
+from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, TransferRejected
 from raftify.raft.api.raft import Raft
+from raftify.raft.service import Service
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import membership, simulated
 
@@ -187,6 +189,74 @@ async def test_stopping_a_follower_does_not_affect_the_leader(cluster: Simulated
     await node.stop()
     assert (leader.runtime.state.term, leader.raft.is_leader()) == (term, True)
     assert len(membership(leader).conf_state.voters) == 3
+
+
+async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asyncio.Task[None]:
+    """Call `quit` on a follower whose `Service.stop` takes 3 s."""
+    node.raft.serve(Service(stop=lambda: asyncio.sleep(3)))
+    stopping = asyncio.create_task(node.stop())
+    await cluster.until(lambda: node.runtime.state.is_quitting)
+    return stopping
+
+
+@simulated()
+async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    node = others(cluster, leader)[0]
+    term = leader.runtime.state.term
+    stopping = await begin_slow_stop(cluster, node)
+    await asyncio.sleep(SOON)  # it answers a heartbeat
+    began = cluster.now
+
+    await leader.call(lambda raft: raft.leadership(term).transfer([node.id]))
+    assert (cluster.now, leader.runtime.state.term) == (began, term)
+    assert node.id not in leader.raft.leadership(term).versions()
+    with pytest.raises(TransferRejected, match="is stopping"):
+        await leader.raft.transfer_leader(node.id)
+
+    await stopping
+    node.start()
+    assert await leader.raft.transfer_leader(node.id) == node.id
+
+
+@simulated()
+async def test_a_transfer_fails_at_once_if_its_target_has_just_begun_to_stop(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    node = others(cluster, leader)[0]
+    term = leader.runtime.state.term
+    stopping = await begin_slow_stop(cluster, node)
+    began = cluster.now
+
+    with pytest.raises(OutcomeUnknown, match="is stopping"):
+        await leader.raft.transfer_leader(node.id)
+
+    await leader.raft.propose(b"x")
+    assert cluster.now - began < SOON
+    await stopping
+    assert (leader.runtime.state.term, leader.raft.is_leader()) == (term, True)
+
+
+@simulated()
+async def test_a_target_that_stops_during_its_election_passes_the_leadership_on(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    node, other = others(cluster, leader)
+    began = cluster.now
+    transfer = asyncio.create_task(leader.raft.transfer_leader(node.id))
+    await cluster.until(lambda: node.runtime.state.role is Role.CANDIDATE)
+
+    await node.stop()
+
+    await next_leader(cluster, [leader, other], node.id)
+    assert cluster.now - began < SOON
+    with suppress(OutcomeUnknown):
+        await transfer
 
 
 @simulated()
