@@ -50,6 +50,7 @@ from msgspec import Struct
 
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import short_repr
+from raftify.objects.values.forms.advice import describe_wrong_type
 from raftify.objects.values.forms.aliases import member_names, split_alias
 from raftify.objects.values.forms.basic import TypeLayout
 from raftify.objects.values.forms.hints import plain_hint
@@ -174,7 +175,7 @@ def _pack(part: _Part, key: object) -> bytes:
     # Any tuple is valid for a named tuple, and the reverse, because a dict treats them as equal.
     is_exact = type(key) is part.kind or real_class(type(key)) is part.kind
     if not is_exact and not (part.parts and isinstance(key, tuple)):
-        raise ValueError(f"expected {part.kind.__name__}, not {type(key).__name__}")
+        raise ValueError(describe_wrong_type(part.kind.__name__, key, [part.kind]))
     return part.pack(key)
 
 

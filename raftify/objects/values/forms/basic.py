@@ -7,8 +7,10 @@ None, booleans, numbers, strings, bytes, lists, dicts and extensions. This modul
 scalars, literals, enums, containers, unions and `Any`. `classes.py` has those of classes with
 fields.
 
-A form refuses a value of another class, also a subclass such as `bool` for `int`. But `float`
-accepts an `int`, which returns as an `int`. `LimitedForm` also checks limits such as
+A form refuses a value of another class, also a subclass such as `bool` for `int`. The error says
+how to convert it (`advice.py`). But `float` and `Decimal` accept an `int`, which returns as an
+`int`, because `sum` of no numbers is 0. And in a result, `dict` accepts a `defaultdict`, a
+`Counter` and an `OrderedDict`, which arrive as a `dict`. `LimitedForm` also checks limits such as
 `Field(ge=0)`. In an argument of a call, sets, dicts and decimal numbers are checked against the
 budget (`budget.py`).
 
@@ -25,7 +27,8 @@ records (`comparison.py`).
 
 Invariants:
 
-- `read(write(value))` returns an equal value with the same types, or `write` raises Mismatch.
+- `read(write(value))` returns an equal value with the same types, or `write` raises Mismatch. The
+  only exception is a subclass of `dict` in a result.
 - The plain data of a value is the same in each process. For that, the items of a set are sorted. A
   dict keeps its order, also a typed dict.
 - The hint selects each class. The data can only choose among the members of a union or an enum, or
@@ -40,6 +43,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from decimal import Decimal
 from enum import Enum, Flag
 from functools import reduce
 from types import NoneType
@@ -49,6 +53,7 @@ from msgspec import Struct, msgpack
 from msgspec.msgpack import Ext
 
 from raftify.errors.arguments import short_repr
+from raftify.objects.values.forms.advice import describe_wrong_type
 from raftify.objects.values.forms.budget import BUDGET
 from raftify.objects.values.forms.scalars import (
     CONVERSIONS,
@@ -187,17 +192,14 @@ class Form:
 
     def wrong(self, value: object) -> Mismatch:
         """Return the error for a value of another type."""
-        found = "None" if value is None else type(value).__name__
-        is_subclass = self.kind == "class" and isinstance(value, self.types)
-        advice = ". A subclass needs a union that names it" if is_subclass else ""
-        return Mismatch(f"expected {self.label}, not {found}{advice}")
+        return Mismatch(describe_wrong_type(self.label, value, self.types))
 
     def unreadable(self, plain: object) -> Mismatch:
         """Return the error for plain data of another type."""
         wire = wire_of(plain)
         if isinstance(wire, bytes):
             return Mismatch(f"expected {self.label}, not {wire.decode(errors='replace'):.60}")
-        return self.wrong(plain)
+        return Mismatch(describe_wrong_type(self.label, plain))
 
 
 def layouts_of(root: Form) -> list[TypeLayout]:
@@ -312,11 +314,29 @@ class ExtensionForm(Form):
         return value
 
 
+class _Decimal(ExtensionForm):
+    """`Decimal`. As for `float`, an `int` is valid, and stays an `int`."""
+
+    def __init__(self) -> None:
+        super().__init__(Decimal, CONVERSIONS[Decimal])
+        self.types += _INT.types
+        self.wires += _INT.wires
+
+    def write(self, value: Any, depth: int) -> Any:
+        return _INT.write(value, depth) if type(value) is int else super().write(value, depth)
+
+    def read(self, plain: Any, depth: int) -> Any:
+        is_int = wire_of(plain) in _INT.wires
+        return _INT.read(plain, depth) if is_int else super().read(plain, depth)
+
+
+_INT: Final = _Number(int)
 SCALARS: Final[dict[type, Form]] = {
     **{kind: _Native(kind) for kind in (NoneType, bool, str, bytes)},
-    int: _Number(int),
+    int: _INT,
     float: _Number(float, int),
     **{kind: ExtensionForm(kind, conversion) for kind, conversion in CONVERSIONS.items()},
+    Decimal: _Decimal(),
 }
 
 
@@ -525,9 +545,9 @@ class DictForm(_Container):
     wires = (dict,)
 
     def write(self, value: Any, depth: int) -> Any:
-        if type(value) is not self._container:
+        if type(value) not in self.types:
             raise self.wrong(value)
-        if self._container is not dict and vars(value):
+        if type(value) is not dict and getattr(value, "__dict__", None):
             problem = f"an attribute of this {self.label} cannot be stored: use a dataclass"
             raise Mismatch(problem).inside(f".{min(vars(value))}")
         try:
@@ -593,6 +613,8 @@ class UnionForm(Form):
             marker = Ext(Extension.TAG.value, tag.encode()) if tag else None
             for kind in form.types:
                 self._writers.setdefault(kind, []).append((marker, form))
+                # In `dict | Counter`, a `Counter` belongs to the member that returns it exactly.
+                self._writers[kind].sort(key=lambda writer: writer[1].types[0] is not kind)
             self._readers.update(dict.fromkeys([tag.encode()] if tag else form.wires, form))
         self.label = " or ".join(form.label for form in self._members.values())
         self.is_immutable = all(form.is_immutable for form in self._members.values())
@@ -606,7 +628,7 @@ class UnionForm(Form):
                 problem = error
             else:
                 return plain if marker is None else [marker, plain]
-        raise problem or self.wrong(value)
+        raise problem or Mismatch(describe_wrong_type(self.label, value, self._writers))
 
     def read(self, plain: Any, depth: int) -> Any:
         wire = wire_of(plain)

@@ -38,7 +38,7 @@ from __future__ import annotations
 import dataclasses
 import sys
 import typing
-from collections import Counter, OrderedDict, abc, deque
+from collections import Counter, OrderedDict, abc, defaultdict, deque
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from decimal import Decimal
@@ -220,7 +220,12 @@ class FormBuilder:
         if kind in (dict, OrderedDict, Counter):
             parts: list[Any] = [*arguments] or [Any]
             key, value = [*parts, int if kind is Counter else Any][:2]
-            return basic.DictForm(kind, self.form(key, place), self.form(value, place))
+            form = basic.DictForm(kind, self.form(key, place), self.form(value, place))
+            if kind is dict and self.purpose is Purpose.RESULT:
+                # The caller expects only a dict. In a record or an argument, the code of the class
+                # could rely on the subclass, and would get a dict.
+                form.types += (defaultdict, Counter, OrderedDict)
+            return form
         return _library_class(kind) or self._class(kind, arguments, place)
 
     def _class(self, kind: Any, arguments: tuple[Any, ...], place: str) -> Form:
