@@ -17,6 +17,7 @@ from contextlib import (
     closing,
     contextmanager,
 )
+from dataclasses import dataclass
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar, cast
 from unittest.mock import patch
 
@@ -66,14 +67,16 @@ class MemoryCluster:
 
     This includes the objects that the program has created before, and those of `raftify.blocking`.
     They use no port and no directory, and work without their own `with` block, in any thread and
-    event loop. Each class gets one real member without data at its first use. Its periodic commands
-    begin then. A base class uses the member of its subclass at the same address.
+    event loop. Each cluster gets one real member without data at its first use. Its periodic
+    commands begin then. A base class uses the member of its subclass at the same address.
 
     As in production, an address belongs to one class or to the coordination service, and to one
-    `Config.cluster_id`. The first use decides, and calls of the others raise PeerRejected.
+    `Config.cluster_id`. The first use decides, and calls of the others raise PeerRejected. Callers
+    without a common address use different clusters. `node` and `client` use the first cluster of
+    their class.
 
-    The results of `connect` and `serve` share one empty coordination service. Its leases use the
-    real time.
+    The results of `connect` and `serve` use an empty coordination service. Its leases use the real
+    time.
 
     The fixture `memory_cluster` of the pytest plugin `raftify.testing.plugin` runs this block.
 
@@ -88,10 +91,8 @@ class MemoryCluster:
 
     def __init__(self) -> None:
         self.clock = Clock()
-        self._members: dict[type, _OnLoop] = {}
-        self._service: _MemoryService | None = None
-        #: The class that runs at each address, or `CoordinationMachine`.
-        self._programs: dict[str, type] = {}
+        self._clusters: list[_OneCluster] = []
+        self._by_address: dict[str, _OneCluster] = {}
         #: The `cluster_id` at each address, if a node or a client has named one.
         self._cluster_ids: dict[str, str] = {}
         self._lock = threading.Lock()
@@ -113,8 +114,8 @@ class MemoryCluster:
         if MemoryCluster._is_active:
             raise ConfigError("a MemoryCluster is running already: use that one")
         self._loop = self._stack.enter_context(_LoopThread())
-        self._stack.callback(self._members.clear)
-        self._stack.callback(self._programs.clear)
+        self._stack.callback(self._clusters.clear)
+        self._stack.callback(self._by_address.clear)
         self._stack.callback(self._cluster_ids.clear)
         self._stack.callback(self.clock._drivers.clear)
         self._stack.enter_context(patch.object(MemoryCluster, "_is_active", new=True))
@@ -140,41 +141,47 @@ class MemoryCluster:
 
     def _replace_service(self) -> None:
         opened = Connection._opened
-        # The addresses of `connect`. They are checked at each call, because a real client
-        # connects only then.
-        remote: dict[Connection, _Place] = {}
+        # The addresses of `connect` are checked at each call, because a real client connects only
+        # then.
+        places: dict[Connection, _Place] = {}
 
         def parts(connection: Connection) -> tuple[_OnLoop, _MemoryService]:
             caller, _ = opened(connection)  # raises NodeStopped outside the block
             if isinstance(caller, StoreCaller):  # `blocking.connect` without a block
                 client = cast("RaftServiceClient", caller._target)
-                remote[connection] = _Place.of_client(client)
-            self._use_addresses(remote.get(connection, _Place([], "")), CoordinationMachine)
-            service = self._coordination()
+                places[connection] = _Place.of_client(client)
+            service = self._coordination(places.get(connection, _Place([], "")))
             return service.caller, service
 
         @asynccontextmanager
         async def backend(cluster: Cluster) -> AsyncIterator[tuple[_OnLoop, _MemoryService]]:
-            service = self._coordination()
             if cluster._member is None:
                 client = cast("RemoteBackend", cluster._backend)._new_client()
-                remote[cluster._connection] = _Place.of_client(client)
+                place = _Place.of_client(client)
+                # Each call replaces this service by the one at `place`, in `parts`.
+                service = self._coordination(_Place([], ""))
             else:
-                self._use_addresses(_Place.of_node(cluster._member._options), CoordinationMachine)
+                place = _Place.of_node(cluster._member._options)
+                service = self._coordination(place)
                 _OnLoop(cluster.monitor, self._loop).follow(service.caller.raft.monitor)
+            places[cluster._connection] = place
             yield service.caller, service
 
-        raft = property(lambda _: _OnLoop(self._coordination().caller.raft, self._loop))
-        self._stack.callback(setattr, self, "_service", None)
+        def raft(member: EmbeddedMember) -> _OnLoop:
+            service = self._coordination(_Place.of_node(member._options))
+            return _OnLoop(service.caller.raft, self._loop)
+
         self._stack.enter_context(patch.object(Connection, "_opened", parts))
         self._stack.enter_context(patch.object(Cluster, "_connect", backend))
-        self._stack.enter_context(patch.object(EmbeddedMember, "raft", raft))
+        self._stack.enter_context(patch.object(EmbeddedMember, "raft", property(raft)))
 
-    def _coordination(self) -> _MemoryService:
-        with self._lock:
-            if self._service is None:
-                self._service = self._loop.submit(_start_service(self._loop)).result()
-            return self._service
+    def _coordination(self, place: _Place) -> _MemoryService:
+        cluster = self._cluster_at(place, CoordinationMachine)
+        if cluster.service is None:
+            with self._lock:
+                if cluster.service is None:
+                    cluster.service = self._loop.submit(_start_service(self._loop)).result()
+        return cluster.service
 
     def __exit__(self, *error: object) -> None:
         self._stack.close()
@@ -193,19 +200,19 @@ class MemoryCluster:
             place = _Place.of_node(caller._open.keywords)
         else:
             place = _Place.of_client(cast("Client[Any]", caller)._client)
-        kind = self._use_addresses(place, caller._definition.kind)
-        if kind not in self._members:
+        cluster = self._cluster_at(place, caller._definition.kind)
+        if cluster.member is None:
             with self._lock:
-                if kind not in self._members:
-                    member = self._loop.submit(_start(kind, self.clock, self._loop)).result()
-                    self._members[kind] = _OnLoop(member, self._loop)
+                if cluster.member is None:
+                    starting = self._loop.submit(_start(cluster.kind, self.clock, self._loop))
+                    cluster.member = _OnLoop(starting.result(), self._loop)
         # The member has a copy of its definition, which shares the methods with the original.
-        if self._members[kind]._definition.commands is not definition_of(kind).commands:
+        if cluster.member._definition.commands is not definition_of(cluster.kind).commands:
             raise caller._definition.reloaded()
-        return self._members[kind]
+        return cluster.member
 
-    def _use_addresses(self, place: _Place, kind: type) -> type:
-        """Return the class that answers a caller of the class `kind` at `place`.
+    def _cluster_at(self, place: _Place, kind: type) -> _OneCluster:
+        """Return the cluster that answers a caller of the class `kind` at `place`.
 
         Raises:
             PeerRejected: an unrelated class, the coordination service or another cluster is there.
@@ -213,26 +220,41 @@ class MemoryCluster:
         """
         with self._lock:
             own = [address for address in place.addresses if address != _ADDRESS]
-            used = [address for address in own if address in self._programs]
-            # The members of `node` and `client` have no address, so they fit each one.
-            subclasses = [other for other in self._members if issubclass(other, kind)]
-            unplaced = [other for other in subclasses if other not in self._programs.values()]
-            if used:
-                running = self._programs[used[0]]
-                _check_program(used[0], running, kind)
+            if used := [address for address in own if address in self._by_address]:
+                cluster = self._by_address[used[0]]
+                _check_program(used[0], cluster.kind, kind)
             else:
-                running = kind if kind in self._members else next(iter(unplaced), kind)
+                cluster = self._first_use(kind, has_address=bool(own))
             if place.cluster_id:
                 self._use_cluster_id(own, place.cluster_id)
             for address in own:
-                self._programs.setdefault(address, running)
-            return running
+                self._by_address.setdefault(address, cluster)
+            return cluster
+
+    def _first_use(self, kind: type, *, has_address: bool) -> _OneCluster:
+        """Return the cluster for a caller without a known address. It can be a new one."""
+        # The clusters of `node` and `client` have no address, so they fit each one.
+        unplaced = [each for each in self._clusters if each not in self._by_address.values()]
+        same = [each for each in (unplaced if has_address else self._clusters) if each.kind is kind]
+        if fitting := same or [each for each in unplaced if issubclass(each.kind, kind)]:
+            return fitting[0]
+        self._clusters.append(_OneCluster(kind))
+        return self._clusters[-1]
 
     def _use_cluster_id(self, addresses: list[str], wanted: str) -> None:
         for address in addresses:
             if (name := self._cluster_ids.get(address, wanted)) != wanted:
                 raise PeerRejected(f"{address}: a node of cluster {name!r}, not cluster {wanted!r}")
         self._cluster_ids.update(dict.fromkeys(addresses, wanted))
+
+
+@dataclass(eq=False)
+class _OneCluster:
+    """A cluster of a State class or of `CoordinationMachine`. Its first call starts it."""
+
+    kind: type
+    member: _OnLoop | None = None
+    service: _MemoryService | None = None
 
 
 class _Place(NamedTuple):
