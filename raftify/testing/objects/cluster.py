@@ -43,7 +43,7 @@ from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.config import Config
-from raftify.raft.peers import program_mismatch
+from raftify.raft.peers import Address, program_mismatch
 from raftify.raft.storage.memory import MemStorage
 from raftify.raft.transport.connection.channel import max_payload_bytes
 from raftify.raft.transport.incoming.query_server import response_too_large
@@ -265,10 +265,11 @@ class _Place(NamedTuple):
 
     @classmethod
     def of_node(cls, arguments: Mapping[str, Any]) -> _Place:
-        """Return the place in the arguments of `Raft.open`."""
+        """Return the place in the arguments of `Raft.open`. An invalid address raises, as there."""
         cluster = arguments["cluster"]
         others = [cluster] if isinstance(cluster, str) else cluster
-        return cls([arguments["address"], *others], (arguments["config"] or Config).cluster_id)
+        addresses = [str(Address.parse(each)) for each in (arguments["address"], *others)]
+        return cls(addresses, (arguments["config"] or Config).cluster_id)
 
     @classmethod
     def of_client(cls, client: RaftServiceClient) -> _Place:
