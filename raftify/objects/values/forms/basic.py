@@ -234,7 +234,10 @@ def deeper(depth: int) -> int:
     The result is always true, so a caller can put this check into a condition.
     """
     if depth >= MAX_DEPTH:
-        raise Mismatch(f"the value has more than {MAX_DEPTH} levels, or contains itself")
+        raise Mismatch(
+            f"the value has more than {MAX_DEPTH} levels, or contains itself: put its parts into a "
+            "Table, and let them refer to each other by their keys"
+        )
     return depth + 1
 
 
