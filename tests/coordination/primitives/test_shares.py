@@ -58,10 +58,15 @@ class Programs:
 
     async def stop_reading(self) -> None:
         """Watch large values on many connections, until the current process has its share."""
-        for _ in range(12):
-            stream = await self.etcd("Watch")
-            await stream.write(ALL_KEYS)
-            assert (await stream.read()).created
+        # Bandwidth probes would enlarge the windows of the streams at some later time. The member
+        # could then send its waiting responses, and the process would have room again.
+        options = (*channel.channel_options(self.config), ("grpc.http2.bdp_probe", 0))
+        with self.patch.context() as patch:
+            patch.setattr(channel, "channel_options", lambda _config: options)
+            for _ in range(12):
+                stream = await self.etcd("Watch")
+                await stream.write(ALL_KEYS)
+                assert (await stream.read()).created
         budget = self.member.raft.services()._servicer._budget  # type: ignore[attr-defined]
         async with asyncio.timeout(PATIENCE):
             while not (budget._waiting and budget.held >= budget.limit // 4):
