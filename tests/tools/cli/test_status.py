@@ -19,6 +19,7 @@ from raftify import MemStorage, Raft
 from raftify.raft.config.secret import generate_secret
 from tests.support.cli_process import CliProcess, Servers
 from tests.support.forked_python import PYTHON
+from tests.support.local_cluster import LocalCluster
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.programs import read_until
@@ -32,7 +33,7 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
         one, two, three = servers.addresses
         code, out, _ = await cli.run("status", one, "--wait", 30)
         assert (code, out[:8], out.count("follower")) == (0, "healthy:", 2)
-        assert "the state machine has no `digest`" in out
+        assert "no `digest`" not in out  # the records of a class have one
         await cli.run_json("snapshot", one)
         watch = await servers.cli("status", one, "--watch")
         await read_until(watch, "healthy")
@@ -65,6 +66,13 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
         assert rows[one]["snapshot_age_seconds"] > 0
         assert rows[one]["data_bytes"] > 0
         assert rows[one]["version"] == raftify.__version__
+
+
+async def test_status_names_a_missing_digest(tmp_path: Path, cli: CliProcess) -> None:
+    async with LocalCluster(tmp_path, Tally) as cluster:
+        leader = await cluster.grow_to(2)
+        _, out, _ = await cli.run("status", leader.address)
+    assert "the state machine has no `digest`" in out
 
 
 async def test_a_wrong_secret_is_the_only_output() -> None:
