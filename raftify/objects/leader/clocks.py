@@ -56,7 +56,8 @@ class MemberClocks:
         machine: Callable[[], tuple[float, float]],
         election_timeout: float,
     ) -> None:
-        replica = self._replica = raft.state_machine()
+        replica = raft.state_machine()
+        self._replica = replica
         self._machine = machine
         self._majority = raft.majority_clock
         self._leader_id = raft.get_leader_id

@@ -6,7 +6,7 @@ stored. So the transaction fails in these cases:
 - **A read changes the state.** Its changes are not stored, so two callers of a query with
   `self.next_id += 1` would get the same id. An assignment or a deletion fails at once. A change in
   place is found at the end of the read, which encodes the objects again (`LoadedRecords`).
-- **A command leaves one mutable object in two places.** After `self.history[n] = order`, the next
+- **A command stores one mutable object in two places.** After `self.history[n] = order`, the next
   command would get two orders, and change only one of them (`describe_shared`).
 - **A command breaks a limit**, such as `Field(ge=0)`. The class promises the limit to each reader
   of the record (`describe_violation`).

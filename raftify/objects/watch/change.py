@@ -79,7 +79,7 @@ class Change(Generic[S]):
         """
         field, keys = _table_of(self._definition, table)
         offset = len(field.prefix)
-        # Decode first, so that an error leaves the copy unchanged.
+        # Decode first, so that an error does not change the copy.
         records = self._records_of(field)
         stored = {
             keys.unpack(key, offset): field.codec.decode(data)

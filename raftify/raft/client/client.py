@@ -239,7 +239,7 @@ class RaftServiceClient(MembershipChanges):
 
         Provisional: a minor release can change this method.
 
-        Another state machine could take a request for one of its own. So calls raise PeerRejected
+        Another state machine could accept a request by mistake. So calls raise PeerRejected
         if all addresses belong to other programs.
 
         Args:

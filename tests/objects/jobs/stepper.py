@@ -71,7 +71,8 @@ class Stepper:
         return {k: v for k, v in self.records.reader().scan(b"", END) if k.startswith(prefix)}
 
     def context(self) -> Context:
-        self._revision, self._latest = self._revision + 1, time_after(self._latest, self.now)
+        self._revision += 1
+        self._latest = time_after(self._latest, self.now)
         return Context(self._revision, self._latest, self.elapsed, None, self.now, "uid")
 
     def call(self, function: Any, *args: object, key: str = "", **kwargs: object) -> Any:

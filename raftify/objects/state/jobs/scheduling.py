@@ -12,7 +12,7 @@ and the job's number in its command. The name is the key, unless the program cho
 example, revision 7 schedules a timer with the name "expire-17". Revision 9 uses this name again,
 which replaces the timer by one with a new key. `cancel("expire-17")` deletes it.
 
-An effect that has begun cannot be undone: the customer may be charged already. So `cancel` leaves
+An effect that has begun cannot be undone: the customer may be charged already. So `cancel` keeps
 its job alone and returns False, and the program gets the outcome through `then`.
 
 Invariants:
@@ -167,7 +167,8 @@ class Scheduled:
 
     def _change(self, **values: object) -> None:
         """Replace fields of the pending job. Fail if it is no longer pending."""
-        owner, old = self._owner, self._job
+        owner = self._owner
+        old = self._job
         if owner.jobs.get(old.name) is not old:
             raise mistake("this job was replaced or cancelled, or its command has ended")
         owner.save_item(owner.jobs, old.name)

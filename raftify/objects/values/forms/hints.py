@@ -327,7 +327,8 @@ def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]
     elif origin is typing.Union or origin is UnionType:
         inner = [*arguments]
     elif replaced := value_hint(hint):
-        inner, notes = [replaced[0]], (*notes, *replaced[1])
+        inner = [replaced[0]]
+        notes = (*notes, *replaced[1])
     elif is_alias(alias := origin or hint):
         inner = [expand_alias(hint, place)]
     elif isinstance(hint, Reference):

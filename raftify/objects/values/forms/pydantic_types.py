@@ -111,7 +111,7 @@ def value_hint(hint: Any) -> tuple[Any, tuple[Any, ...]] | None:
 def recursive_model(hint: Any, owner: Any) -> type | None:
     """Return the class for a placeholder in a field of the model `owner`, and None for a type.
 
-    pydantic leaves such a placeholder if a generic model contains itself, as in `Tree[T]`.
+    pydantic keeps such a placeholder if a generic model contains itself, as in `Tree[T]`.
     """
     if pydantic_name(type(hint)) != "PydanticRecursiveRef":
         return None

@@ -1,6 +1,6 @@
 """Resolves the names and the type variables in hints, before `hints.py` compiles them.
 
-`typing.get_type_hints` leaves two things open, and this module completes both.
+`typing.get_type_hints` does not resolve two kinds of hints. This module resolves them.
 
 A type variable has its value in a subclass. With `class Users(Repository[User])`, the field
 `items: Table[str, T]` of `Repository` is a table of `User`. Two classes of one hierarchy can use
