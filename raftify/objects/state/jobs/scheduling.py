@@ -13,7 +13,7 @@ example, revision 7 schedules a timer with the name "expire-17". Revision 9 uses
 which replaces the timer by one with a new key. `cancel("expire-17")` deletes it.
 
 An effect that has begun cannot be undone: the customer may be charged already. So `cancel` keeps
-its job alone and returns False, and the program gets the outcome through `then`.
+its job and returns False, and the program gets the outcome through `then`.
 
 Invariants:
 
