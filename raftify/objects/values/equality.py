@@ -100,7 +100,8 @@ class _Hasher:
             return pack(plain)
         if type(plain) is int and abs(plain) <= _MAX_EXACT_INT:
             return pack(float(plain))
-        form, wire = form.unwrap(), wire_of(plain)
+        form = form.unwrap()
+        wire = wire_of(plain)
         if isinstance(form, UnionForm):
             plain = _without_subclass(form, plain)
             wire = wire_of(plain)

@@ -29,8 +29,8 @@ Invariants:
 - The client belongs to the cluster of the first member that answers with the wanted `cluster_id`,
   if one was given. It sends the name and the unique id of this cluster with each later call, and
   nodes of other clusters reject the call. It changes only to a *successor* that has a leader, if a
-  search finds no member of its own cluster. A successor was recovered or restored from the client's
-  cluster, or from a common ancestor and with a higher term.
+  search finds no member of the current cluster. A successor was recovered or restored from the
+  client's cluster, or from a common ancestor and with a higher term.
 - A node of another program than `program_names` is rejected like a node of another cluster. So the
   client never belongs to the cluster of such a node.
 - The connection to a silent leader is not closed because of its silence alone. Another leader must
