@@ -9,8 +9,8 @@ command can run again, for example after a failover, but the command takes effec
     jobs/      timers, periodic commands, effects and idempotency keys
     leader/    executes the requests of all callers, and appends their changes to the log
     watch/     the recent changes of a member, and `Change`
+    processes/ the child processes that run the code of the class
+    api/       `Node` and `Client`, which connect the folders above to a running `Raft`
 
-`node.py` and `client.py` are the API, and `caller.py` has their common calls. `member.py` connects
-the folders above to a running `Raft`, and `reads.py` runs the reads on threads. `prefixes.py` marks
-the requests that are not plain calls.
+`reads.py` runs the reads on threads. `prefixes.py` marks the requests that are not plain calls.
 """

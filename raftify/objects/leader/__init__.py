@@ -7,10 +7,6 @@ clocks.py      the wall clock and the elapsed time of the member
 sessions.py    recognizes a repeated request
 shapes.py      decides whether this member's class may run commands on the stored data
 threads.py     runs the executor on a thread
-child.py       runs the executor in a child process instead
-template.py    the member's side of the process that forks these children
-child_main.py  the program of that process and of the children
-globals.py     compares the settings of that process with the member's, and seeds its generators
 
 Each member creates these objects, because it can become leader. Reads also use `clocks.py`,
 `shapes.py` and `threads.py`, on any member.

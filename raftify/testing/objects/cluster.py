@@ -31,11 +31,11 @@ from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.watches import WatchHub
 from raftify.errors import ConfigError, NodeStopped, PeerRejected
 from raftify.errors.reasons import ErrorReason
-from raftify.objects.caller import StateCaller
-from raftify.objects.client import Client
+from raftify.objects.api.caller import StateCaller
+from raftify.objects.api.client import Client
+from raftify.objects.api.member import Member, MemberEnvironment, create_replica
+from raftify.objects.api.node import Node
 from raftify.objects.jobs.steps import JobStep
-from raftify.objects.member import Member, MemberEnvironment, create_replica
-from raftify.objects.node import Node
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import S
 from raftify.objects.store.records import Reader

@@ -17,8 +17,8 @@ from raftify.objects.store.records import FileId
 from raftify.objects.store.replica import Replica
 from raftify.raft.node.shared import periodic
 from raftify.raft.wire.problem import ProblemKind
-from tests.objects.leader.hazards import Hazards
-from tests.objects.leader.single import single
+from tests.objects.processes.hazards import Hazards
+from tests.objects.processes.single import single
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 from tests.support.storage.other_programs import delete, replace_by_copy

@@ -55,7 +55,7 @@ from raftify.errors import (
     UnsupportedCommand,
 )
 from raftify.errors.timeouts import timed_out
-from raftify.objects.caller import R, S, StateCaller
+from raftify.objects.api.caller import R, S, StateCaller
 from raftify.objects.jobs.effect_runs import EffectRuns
 from raftify.objects.jobs.operation import checked_step, report_jobs
 from raftify.objects.jobs.survival import SurvivalReports

@@ -1,7 +1,7 @@
-"""Template: the member's side of the process that forks its children; see `child_main`.
+"""Template: the member's side of the process that forks its children; see `template_main`.
 
 With `subprocess=True`, commands run in a child process. The template is a process that imports the
-user's class once, and then forks each child in milliseconds. `ChildRunner` (`child.py`) decides
+user's class once, and then forks each child in milliseconds. `ChildRunner` (`commands.py`) decides
 when a child starts or ends, and sends it the requests.
 
 `start` runs a new interpreter, and waits until it has imported the user's class. `fork` passes one
@@ -44,10 +44,10 @@ from msgspec import msgpack
 from raftify.concurrency.subprocesses import class_reference
 from raftify.errors import ConfigError
 from raftify.errors.logs import logs_json
-from raftify.objects.leader import child_main
-from raftify.objects.leader.child_main import LENGTH_BYTES, Ending, Launch, digests_of, frame
 from raftify.objects.leader.executor import IDLE, MAX_ENTRY_BYTES
-from raftify.objects.leader.globals import settings_of
+from raftify.objects.processes import template_main
+from raftify.objects.processes.globals import settings_of
+from raftify.objects.processes.template_main import LENGTH_BYTES, Ending, Launch, digests_of, frame
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
 from raftify.raft.config.protection import SECRET_VARIABLES
@@ -60,7 +60,7 @@ _END_TIMEOUT: Final = 10.0
 _STOP_TIMEOUT: Final = 1.0
 #: The program of the template. Its arguments are two descriptors, and the member's `sys.path`.
 _PROGRAM: Final = (
-    f"import sys; sys.path[:] = sys.argv[3:]; from {child_main.__name__} import main; "
+    f"import sys; sys.path[:] = sys.argv[3:]; from {template_main.__name__} import main; "
     "main(int(sys.argv[1]), int(sys.argv[2]))"
 )
 
@@ -153,7 +153,7 @@ class Template:
             ConfigError: it cannot import the class, or has found other code.
             OSError: the system cannot start a process.
         """
-        if child_main.is_child:
+        if template_main.is_child:
             raise ConfigError(
                 "its module starts a node when it is imported: move the class to its own module"
             )
@@ -231,7 +231,7 @@ def _spawn(descriptors: tuple[int, int], path: list[str]) -> subprocess.Popen[by
     # Commands need no secret, and a program that they start would inherit it.
     environment = {name: text for name, text in os.environ.items() if name not in SECRET_VARIABLES}
     # The process inherits the blocked signals, so they cannot end it before it has its handlers.
-    stop_signals = [signal.Signals[name] for name in child_main.STOP_SIGNALS]
+    stop_signals = [signal.Signals[name] for name in template_main.STOP_SIGNALS]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
     try:
         return subprocess.Popen(  # noqa: S603 - this package

@@ -44,10 +44,10 @@ from msgspec import DecodeError, msgpack, structs
 from raftify.concurrency.files import limit_advice
 from raftify.concurrency.tasks import settle
 from raftify.errors import ConfigError, StorageError
-from raftify.objects.leader.child_main import JobReply
 from raftify.objects.leader.executor import IDLE, Batch, ExecutorJob
-from raftify.objects.leader.template import Channel, Template
 from raftify.objects.leader.threads import ThreadRunner, Threads
+from raftify.objects.processes.template import Channel, Template
+from raftify.objects.processes.template_main import JobReply
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.lmdb_file import LmdbRecords
 from raftify.objects.store.replica import Replica

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Self, cast
 
-from raftify.objects.caller import S, StateCaller
+from raftify.objects.api.caller import S, StateCaller
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config
 from raftify.raft.config.protection import Secrets, with_arguments

@@ -13,12 +13,12 @@ import pytest
 
 from raftify import CommandFailed, ConfigError, State
 from raftify.concurrency.subprocesses import class_reference, load_class
-from raftify.objects.leader import child_main
-from raftify.objects.leader.child_main import Launch, digests_of
+from raftify.objects.processes import template_main
+from raftify.objects.processes.template_main import Launch, digests_of
 from raftify.objects.state.definition import definition_of
-from tests.objects.leader import hazards
-from tests.objects.leader.hazards import Hazards
-from tests.objects.leader.single import single
+from tests.objects.processes import hazards
+from tests.objects.processes.hazards import Hazards
+from tests.objects.processes.single import single
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc, program, read_until, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
@@ -60,7 +60,7 @@ def test_the_template_refuses_another_class(old: str, new: str, part: str) -> No
     exec(SOURCE.replace(old, new), names)
     launch = Launch(class_reference(Hazards), digests_of(definition_of(names["Hazards"])), b"")
     with pytest.raises(ConfigError, match=f"{part}.* differs"):
-        child_main._load(launch)
+        template_main._load(launch)
 
 
 def test_a_local_class_is_refused(tmp_path: Path) -> None:

@@ -4,7 +4,7 @@
 the stop. The constructor starts nothing. `async with node` creates the store of the records, enters
 `Raft.open`, and attaches a `MemberService`, which answers the requests. It does not wait for a
 leader. With `subprocess=True`, it first starts the process that forks the child processes for
-commands (`leader/template.py`).
+commands (`processes/template.py`).
 
 The end of the `with` block stops the node, and closes its threads and processes. The same `Node`
 can then be entered again. `monitor` has the health checks, also while the node is not running.
@@ -28,10 +28,10 @@ from raftify.concurrency.tasks import run_shielded
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool, user_path
 from raftify.errors.text import line_logger
-from raftify.objects.caller import S
-from raftify.objects.leader.child import ChildRunner
-from raftify.objects.leader.template import ClassCode, Template
-from raftify.objects.member import Member, MemberEnvironment, create_replica
+from raftify.objects.api.caller import S
+from raftify.objects.api.member import Member, MemberEnvironment, create_replica
+from raftify.objects.processes.commands import ChildRunner
+from raftify.objects.processes.template import ClassCode, Template
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config

@@ -15,11 +15,11 @@ import pytest_asyncio
 
 from raftify import CommandFailed, Node
 from raftify.objects.jobs import steps
-from raftify.objects.leader.template import Channel, Template
+from raftify.objects.processes.template import Channel, Template
 from raftify.objects.store.jobs import JobState
 from raftify.objects.store.lmdb_file import LmdbRecords
-from tests.objects.leader.hazards import Hazards
-from tests.objects.leader.single import single
+from tests.objects.processes.hazards import Hazards
+from tests.objects.processes.single import single
 from tests.support.programs import needs_proc, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until

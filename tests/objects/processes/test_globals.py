@@ -14,9 +14,9 @@ from typing import Any
 import pytest
 
 from raftify import ConfigError
-from raftify.objects.leader.globals import find_reseeders, settings_of
+from raftify.objects.processes.globals import find_reseeders, settings_of
 from raftify.objects.state.definition import definition_of
-from tests.objects.leader.single import single
+from tests.objects.processes.single import single
 
 MODULE = """
 import argparse, collections, dataclasses, datetime, decimal, enum, functools, http.client, logging

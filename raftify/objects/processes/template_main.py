@@ -1,6 +1,6 @@
 """The program of the template process, and of the children that it forks to run commands.
 
-With `subprocess=True`, a child process runs the `Executor`. `template.py` and `child.py` are the
+With `subprocess=True`, a child process runs the `Executor`. `template.py` and `commands.py` are the
 member's side. A child that is killed must be replaced quickly, and by one with the same code. A new
 interpreter would need seconds for its imports, and after a deploy it would import other files. A
 fork of the member is unsafe, because gRPC and LMDB do not survive it. So a template process imports
@@ -65,7 +65,7 @@ from raftify.concurrency.subprocesses import ClassReference, load_class
 from raftify.errors import ConfigError, StorageCorrupted, StorageError
 from raftify.errors.logs import configure_logs
 from raftify.objects.leader.executor import Batch, Executor, ExecutorJob
-from raftify.objects.leader.globals import find_reseeders, settings_of
+from raftify.objects.processes.globals import find_reseeders, settings_of
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.store.directory import open_readers
 from raftify.objects.store.records import FileId, StoreReader

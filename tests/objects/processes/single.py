@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from raftify import Config, Node
-from tests.objects.leader.hazards import Hazards
+from tests.objects.processes.hazards import Hazards
 from tests.support.ports import free_address
 
 

@@ -1,0 +1,7 @@
+"""With `subprocess=True`, child processes run the code of the class (decision 38).
+
+template.py       the member's side of the process that imports the class and forks the children
+template_main.py  the program of that process
+commands.py       runs the executor in a child
+globals.py        compares the settings of the template with the member's, and seeds its generators
+"""
