@@ -30,8 +30,9 @@ from raftify.errors.arguments import check_bool, user_path
 from raftify.errors.text import line_logger
 from raftify.objects.api.caller import S
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
+from raftify.objects.processes.code import ClassCode
 from raftify.objects.processes.commands import ChildRunner
-from raftify.objects.processes.template import ClassCode, Template
+from raftify.objects.processes.template import Template
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config

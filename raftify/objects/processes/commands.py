@@ -4,7 +4,7 @@ On a thread, a command that hangs in C code cannot be stopped, and a crash ends 
 `subprocess=True`, the commands therefore run in a child process (decision 38). Reads and effects
 still run in the member. The runner sends each `ExecutorJob`, a list of requests, over a socket, and
 receives its `Batch`: the results and their log entry. From a large job, it sends only the first
-requests. The child reads the member's LMDB file directly.
+requests. The child reads the member's LMDB file directly, and closes it after two idle seconds.
 
 A task keeps one child ready, also on a follower. When the child has ended, the task asks the
 template for a new one. The template is a process that has imported the user's class
@@ -31,25 +31,30 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
-import signal
+import socket
+import time
 from bisect import bisect
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from itertools import accumulate
-from typing import Final, NamedTuple
+from pathlib import Path
+from typing import Final, NamedTuple, NoReturn
 
-from msgspec import DecodeError, msgpack, structs
+from msgspec import DecodeError, Struct, msgpack, structs
 
 from raftify.concurrency.files import limit_advice
 from raftify.concurrency.tasks import settle
-from raftify.errors import ConfigError, StorageError
-from raftify.objects.leader.executor import IDLE, Batch, ExecutorJob
+from raftify.errors import ConfigError, StorageCorrupted, StorageError
+from raftify.objects.leader.executor import IDLE, Batch, Executor, ExecutorJob
 from raftify.objects.leader.threads import ThreadRunner, Threads
-from raftify.objects.processes.template import Channel, Template
-from raftify.objects.processes.template_main import JobReply
+from raftify.objects.processes.channel import frame, is_readable, receive
+from raftify.objects.processes.template import Child, ChildKind, Template
 from raftify.objects.state.definition import Definition
+from raftify.objects.store.directory import open_readers
 from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.records import FileId, StoreReader
 from raftify.objects.store.replica import Replica
 from raftify.raft.wire.problem import Problem, ProblemKind
 
@@ -62,6 +67,17 @@ _MAX_DELAY: Final = 5.0
 _JOB_BYTES: Final = 256 << 10
 #: The number of lines of a child's stack that are logged.
 _STACK_LINES: Final = 14
+#: An idle child closes the store after these seconds, so that a replaced file frees its space.
+_IDLE_SECONDS: Final = 2.0
+
+
+class JobReply(Struct, array_like=True):
+    """The batch of a job, or the message of a StorageError. `is_damage` means StorageCorrupted."""
+
+    batch: Batch | None
+    error: str = ""
+    is_damage: bool = False
+
 
 _decode_reply: Final = msgpack.Decoder(JobReply).decode
 
@@ -100,8 +116,8 @@ class ChildRunner:
         self._create_thread = partial(ThreadRunner, definition, replica, threads)
         #: Runs all jobs after the runner has found that no child can have the member's code.
         self._thread: ThreadRunner | None = None
-        #: The socket of the current child. While it is None, a job waits for the next child.
-        self._channel: Channel | None = None
+        #: The current child. While it is None, a job waits for the next child.
+        self._child: Child | None = None
         self._job: _Job | None = None
         self._delay = 0.0
         self._task = asyncio.create_task(self._supervise(), name="raftify-child")
@@ -115,14 +131,14 @@ class ChildRunner:
         assert isinstance(records, LmdbRecords)
         job = structs.replace(job, requests=job.requests[:count], file=records.file_id)
         self._job = _Job(job, self._task.get_loop().create_future(), records)
-        if self._channel is not None:
-            self._channel.send(job)
+        if self._child is not None:
+            self._child.channel.send(job)
         return self._job.future
 
     def position(self) -> int:
         if self._thread is not None:
             return self._thread.position()
-        return IDLE if self._channel is None else self._template.position
+        return IDLE if self._child is None else self._child.position
 
     def _report(self, text: str) -> None:
         """Show why no child process can start. An empty text ends this problem."""
@@ -131,10 +147,12 @@ class ChildRunner:
     def abandon(self, problem: str) -> None:
         if self._thread is not None:
             self._thread.abandon(problem)
-        elif self._channel is not None:
+        elif self._child is not None:
             self._logger.error("%s", problem)
-            self._channel.close()
-            self._channel, self._job, self._delay = None, None, 0.0
+            self._child.channel.close()
+            self._child = None
+            self._job = None
+            self._delay = 0.0
 
     async def close(self) -> None:
         await settle(self._task)
@@ -154,36 +172,34 @@ class ChildRunner:
             await asyncio.sleep(self._delay)
             self._delay = min(max(2 * self._delay, _MIN_DELAY), _MAX_DELAY)
             try:
-                channel = await self._template.fork()
+                child = await self._template.fork(ChildKind.COMMANDS)
             except OSError as error:
                 advice = limit_advice(error)
                 self._report(f"cannot start a child process for commands: {error}{advice}")
-                await self._template.close()
             except ConfigError as error:
                 self._report("")
                 text = f"commands now run on a thread, because {error}"
                 self._replica.set_problem(Problem(ProblemKind.CHILD_PROCESS, text))
                 self._thread = self._create_thread()
                 self._cancel_job()
-                await self._template.close()
                 return
             else:
                 self._report("")
-                await self._end_child(is_lost=await self._serve(channel))
+                with closing(child):
+                    await self._end_child(child, is_lost=await self._serve(child))
 
-    async def _serve(self, channel: Channel) -> bool:
+    async def _serve(self, child: Child) -> bool:
         """Pass on the replies of a child. Return True if it has ended, False after `abandon`."""
-        self._channel = channel
+        self._child = child
         try:
             if self._job is not None:
-                channel.send(self._job.job)
+                child.channel.send(self._job.job)
             with suppress(EOFError, OSError, DecodeError):
-                while (data := await channel.receive()) and self._channel is channel:
+                while (data := await child.channel.receive()) and self._child is child:
                     self._finish(_decode_reply(data))
-            return self._channel is channel
+            return self._child is child
         finally:
-            self._channel = None
-            channel.close()
+            self._child = None
 
     def _finish(self, reply: JobReply) -> None:
         """Complete the future of the current job with the child's reply."""
@@ -197,7 +213,7 @@ class ChildRunner:
             self._replica.damage = self._replica.damage or reply.error
         job.future.set_exception(StorageError(reply.error))
 
-    async def _end_child(self, *, is_lost: bool) -> None:
+    async def _end_child(self, child: Child, *, is_lost: bool) -> None:
         """Kill the child if it still runs, log its stack, and release its readers of the store.
 
         Args:
@@ -205,11 +221,11 @@ class ChildRunner:
                 cancelled.
         """
         requests = self._job.job.requests if self._job is not None else []
-        ending = await self._template.end_child()
+        ending = await child.end()
         if is_lost:
-            cause = _describe_exit(ending.code)
+            cause = ending.cause
             self._logger.error("the child process for commands has ended with %s", cause)
-            position = self._template.position
+            position = child.position
             if 0 <= position < len(requests) and not requests[position].failure:
                 requests[position].failure = (
                     f"the process of this command has ended with {cause}, so the command had no "
@@ -223,8 +239,56 @@ class ChildRunner:
             self._replica.clear_dead_readers()
 
 
-def _describe_exit(code: int) -> str:
-    """Return the cause for an exit code, which is negative after a signal."""
-    with suppress(ValueError):
-        return f"the signal {signal.Signals(-code).name}"
-    return f"the exit code {code}"
+# -- in the child ---------------------------------------------------------------------------
+
+
+def serve_commands(
+    definition: Definition, records: Path, channel: socket.socket, position: memoryview
+) -> None:
+    """The program of the child: answer each `ExecutorJob` with a `JobReply`."""
+    _ChildExecutor(definition, records, position).serve(channel)
+
+
+class _ChildExecutor(Executor):
+    """The executor of a child. It reads the member's file.
+
+    Its `position` is in shared memory, so the member can read it while a command holds the GIL, and
+    after a crash.
+    """
+
+    def __init__(self, definition: Definition, records: Path, shared: memoryview) -> None:
+        self._records = records
+        self._shared = shared
+        self._readers = open_readers(records)
+        #: The file that the running job names.
+        self._file = FileId()
+        super().__init__(definition, self._new_reader, time.monotonic)
+
+    @property
+    def position(self) -> int:
+        return self._shared[0]
+
+    @position.setter
+    def position(self, value: int) -> None:
+        self._shared[0] = value
+
+    def _new_reader(self) -> StoreReader:
+        return self._readers(self._file)
+
+    def serve(self, channel: socket.socket) -> NoReturn:
+        """Answer the member's jobs, until the socket raises EOFError or ConnectionError."""
+        decode = msgpack.Decoder(ExecutorJob).decode
+        while True:
+            if not is_readable(channel, _IDLE_SECONDS):
+                # Drop the open file. The next job opens the current one.
+                self._readers = open_readers(self._records)
+                gc.collect()
+            job = decode(receive(channel))
+            self._file = job.file
+            try:
+                reply = JobReply(self.run(job))
+            except StorageError as error:
+                reply = JobReply(None, str(error), isinstance(error, StorageCorrupted))
+            channel.sendall(frame(reply))
+            if reply.batch is None:
+                gc.collect()  # the traceback of the error keeps the damaged file open

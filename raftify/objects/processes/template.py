@@ -1,26 +1,32 @@
-"""Template: the member's side of the process that forks its children; see `template_main`.
+"""Template and Child: the member's side of its other processes.
 
-With `subprocess=True`, commands run in a child process. The template is a process that imports the
-user's class once, and then forks each child in milliseconds. `ChildRunner` (`commands.py`) decides
-when a child starts or ends, and sends it the requests.
+A child that is killed must be replaced quickly, and by one with the same code. A new interpreter
+would need seconds for its imports, and after a deploy it would import other files. A fork of the
+member is unsafe, because gRPC and LMDB do not survive it. So a template process imports the class
+once, and forks each child from that state in milliseconds (decision 38). `template_main.py` is its
+program.
 
-`start` runs a new interpreter, and waits until it has imported the user's class. `fork` passes one
-end of a new socket to this template process, which forks a child for it. If the template has ended,
-`fork` first starts a new one. `end_child` lets the template kill the child, and returns its exit
-code and its stack. Eight bytes of shared memory hold the position of the child's running request.
+`Template.start` runs a new interpreter, and waits until it has imported the class. `Template.fork`
+returns a `Child`. If the template has ended, it first starts a new one. The messages are::
 
-The template imports the class from the files, so it could get other code than the member runs. For
-example, the template is killed on Tuesday, and a deploy has replaced the files on Monday. `fork`
-would start a new template with the new release, under a member with the old one. So `ClassCode`
-remembers the size and the modification time of each file that the program had imported when it
-created the `Node`. `start` raises ConfigError if one has changed. A template that keeps running is
-not checked again.
+    member -> template    `Launch`; the answer is "" or the reason why the class is unusable
+                          a `ChildKind` with three descriptors: fork a child
+
+The first descriptor is the *channel*, a socket between the member and the child. The second is the
+*control socket* of this child, between the member and the template. The third is a file that all
+three processes share. It has the position of the child's running request, followed by its stack::
+
+    template -> member    `Forked` after the fork, and `Ending` after the end of the child
+    member -> template    any message, or the end of the socket: kill the child
+
+For example, a command exceeds its time limit, and the member calls `Child.end`. The template lets
+the child write its stack, kills it, and answers with the exit code and the stack.
 
 Invariants:
 
-- The files are checked before and after the import. The template also compares the fields of the
-  class, the bytecode of the commands, and the globals that they read (`globals.py`).
-- The template has at most one child, so call `end_child` before the next `fork`.
+- The files of the program are checked before and after the import (`code.py`).
+- One start of a template is in progress at a time. The children end with their template.
+- The channel of a child is closed when the child has ended, also if its own children still run.
 - The environment of the template lacks the variables with the cluster's secret.
 """
 
@@ -35,96 +41,129 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from enum import Enum
 from typing import BinaryIO, Final
 
-from msgspec import msgpack
+from msgspec import Struct, msgpack
 
-from raftify.concurrency.subprocesses import class_reference
+from raftify.concurrency.subprocesses import ClassReference
+from raftify.concurrency.tasks import run_shielded
 from raftify.errors import ConfigError
 from raftify.errors.logs import logs_json
-from raftify.objects.leader.executor import IDLE, MAX_ENTRY_BYTES
-from raftify.objects.processes import template_main
+from raftify.objects.leader.executor import IDLE
+from raftify.objects.processes.channel import Channel
+from raftify.objects.processes.code import ClassCode
 from raftify.objects.processes.globals import settings_of
-from raftify.objects.processes.template_main import LENGTH_BYTES, Ending, Launch, digests_of, frame
-from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
 from raftify.raft.config.protection import SECRET_VARIABLES
 
+#: A terminal or a service manager sends these signals to all processes of a program. The template
+#: and the children ignore them, because the member needs them until it has stopped.
+STOP_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP")
+#: The bytes at the start of the shared file of a child, which hold its position.
+POSITION_BYTES: Final = 8
 #: Seconds for the import of the class.
 _START_TIMEOUT: Final = 120.0
-#: Seconds for the template's answer to `end_child`. After that, the template is ended, too.
-_END_TIMEOUT: Final = 10.0
+#: Seconds for the template's answer after a fork, or after the request to kill a child.
+_ANSWER_TIMEOUT: Final = 10.0
 #: Seconds for the exit of the template, before it is killed.
 _STOP_TIMEOUT: Final = 1.0
-#: The program of the template. Its arguments are two descriptors, and the member's `sys.path`.
+#: The program of the template. Its arguments are a descriptor, and the member's `sys.path`.
 _PROGRAM: Final = (
-    f"import sys; sys.path[:] = sys.argv[3:]; from {template_main.__name__} import main; "
-    "main(int(sys.argv[1]), int(sys.argv[2]))"
+    "import sys; sys.path[:] = sys.argv[2:]; "
+    "from raftify.objects.processes.template_main import main; main(int(sys.argv[1]))"
 )
 
 
-class ClassCode:
-    """Identifies a class and the files that this process has imported.
+class ChildKind(Enum):
+    """What a child runs."""
 
-    Raises:
-        ConfigError: no child process can run the class.
+    COMMANDS = b"c"
+
+
+class Launch(Struct):
+    """The first message to the template: which class it imports, and how it logs.
+
+    Attributes:
+        digests: the result of `digests_of` in the member.
+        records: `Replica.path`, as bytes.
+        settings: the result of `settings_of` in the member.
     """
 
-    def __init__(self, definition: Definition) -> None:
-        if not hasattr(os, "fork") or not sys.executable or getattr(sys, "frozen", False):
-            raise ConfigError("subprocess=True needs a Python interpreter on Linux or macOS")
-        self.definition = definition
-        self.reference = class_reference(definition.kind)
-        self.digests = digests_of(definition)
-        # Use only plain modules and `vars`, because `getattr` would load a lazy module.
-        modules = [m for m in list(sys.modules.values()) if type(m) is type(sys)]
-        self._stamps = _stamps_of(filter(None, (vars(m).get("__file__") for m in modules)))
-
-    def check_files(self) -> None:
-        """Raise ConfigError if another process would import other code."""
-        for file, stamp in _stamps_of(self._stamps).items():
-            if stamp != self._stamps[file]:
-                raise ConfigError(f"{file} has changed since this program began: restart it")
+    reference: ClassReference
+    digests: dict[str, bytes]
+    records: bytes
+    log_level: int = logging.WARNING
+    logs_json: bool = False
+    settings: dict[str, bytes] = {}
 
 
-def _stamps_of(files: Iterable[str]) -> dict[str, tuple[int, int] | None]:
-    """Return the size and the modification time of each file, or None for a missing one."""
-    stamps: dict[str, tuple[int, int] | None] = dict.fromkeys(files)
-    for file in stamps:
-        with suppress(OSError):
-            stat = os.stat(file)  # noqa: PTH116 - much faster for a thousand files
-            stamps[file] = stat.st_size, stat.st_mtime_ns
-    return stamps
+class Forked(Struct):
+    """The process id of a new child, or the `errno` of a failed fork."""
+
+    pid: int = 0
+    errno: int = 0
 
 
-class Channel:
-    """The member's end of a socket to another process."""
+class Ending(Struct):
+    """The exit code of a child, which is negative for a signal, and its last stack."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._reader = reader
-        self._writer = writer
+    code: int
+    stack: str = ""
 
-    @classmethod
-    async def open(cls, end: socket.socket) -> Channel:
-        return cls(*await asyncio.open_unix_connection(sock=end, limit=MAX_ENTRY_BYTES))
+    @property
+    def cause(self) -> str:
+        """The signal or the exit code, for a message."""
+        with suppress(ValueError):
+            return f"the signal {signal.Signals(-self.code).name}"
+        return f"the exit code {self.code}"
 
-    def send(self, message: object) -> None:
-        if not self._writer.is_closing():
-            self._writer.write(frame(message))
 
-    async def receive(self) -> bytes:
-        """Return the next message. Raise EOFError or OSError if the socket is closed."""
-        read = self._reader.readexactly
-        return await read(int.from_bytes(await read(LENGTH_BYTES)))
+class Child:
+    """A child process. Call `end` or `close`, also if the process has ended by itself.
+
+    Attributes:
+        channel: the socket to the child. `receive` raises after the end of the child.
+    """
+
+    def __init__(self, pid: int, channel: Channel, control: Channel, shared: memoryview) -> None:
+        self.pid = pid
+        self.channel = channel
+        self._control = control
+        self._shared = shared
+
+    @property
+    def position(self) -> int:
+        """The index of the running request, or `IDLE`. It is also valid after the end."""
+        return self._shared[0]
+
+    async def end(self) -> Ending:
+        """Kill the child if it still runs, and wait for its end. A cancelled call kills it, too."""
+        try:
+            self._control.send(None)
+            async with asyncio.timeout(_ANSWER_TIMEOUT):
+                return msgpack.decode(await self._control.receive(), type=Ending)
+        except (EOFError, OSError):  # the template has ended, or does not answer
+            return Ending(-signal.SIGKILL)
+        finally:
+            self.close()
 
     def close(self) -> None:
-        self._writer.transport.abort()
+        """Let the template kill the child, and do not wait for that."""
+        # A fork of the program can have a copy of the socket, so closing is not sufficient.
+        self._control.send(None)
+        self._control.close()
+        self.channel.close()
+        # Keep only a copy, because the mapping has a descriptor.
+        self._shared = memoryview(bytes(self._shared)).cast("q")
 
 
 class Template:
-    """Starts and ends the template process, and through it one child at a time."""
+    """Starts and ends the template process, and through it the children."""
+
+    #: True in the template process and its children.
+    is_this_process = False
 
     def __init__(self, code: ClassCode, replica: Replica) -> None:
         assert replica.path is not None
@@ -139,12 +178,8 @@ class Template:
         self._socket: socket.socket | None = None
         #: A duplicate of that socket, for the messages.
         self._channel: Channel | None = None
-        self._shared = memoryview(bytes(8)).cast("q")
-
-    @property
-    def position(self) -> int:
-        """`Executor.position` of the child, also after its end."""
-        return self._shared[0]
+        #: Is held during a fork, so that only one caller replaces a template that has ended.
+        self._lock = asyncio.Lock()
 
     async def start(self) -> None:
         """Start the process, and wait until it has imported the class.
@@ -153,17 +188,15 @@ class Template:
             ConfigError: it cannot import the class, or has found other code.
             OSError: the system cannot start a process.
         """
-        if template_main.is_child:
+        if Template.is_this_process:
             raise ConfigError(
                 "its module starts a node when it is imported: move the class to its own module"
             )
         self._code.check_files()
         self._socket, other = socket.socketpair()
-        with other, _shared_file() as file:
-            file.truncate(self._shared.nbytes)
-            self._shared = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
-            self._process = _spawn((other.fileno(), file.fileno()), self._code.reference["path"])
-        self._channel = await Channel.open(self._socket.dup())
+        with other:
+            self._process = _spawn(other.fileno(), self._code.reference["path"])
+        self._channel = await Channel.open(self._socket)
         self._channel.send(self._launch)
         try:
             async with asyncio.timeout(_START_TIMEOUT):
@@ -177,32 +210,50 @@ class Template:
             raise ConfigError(f"the child process for commands cannot import {name}: {problem}")
         self._code.check_files()
 
-    async def fork(self) -> Channel:
+    async def fork(self, kind: ChildKind) -> Child:
         """Start a child, and if necessary the template. The errors are those of `start`."""
-        if self._process is None or self._process.poll() is not None:
-            await self.close()
-            await self.start()
-        assert self._socket is not None
-        self._shared[0] = IDLE
-        ours, other = socket.socketpair()
-        with ours, other:
-            socket.send_fds(self._socket, [b"f"], [other.fileno()])
-            return await Channel.open(ours.dup())
+        async with self._lock:
+            try:
+                if self._process is None or self._process.poll() is not None:
+                    await self.close()
+                    await self._start_or_close()
+                return await self._fork(kind)
+            except (EOFError, ConnectionError, TimeoutError):
+                await self.close()
+                raise OSError("the template process has ended, or does not answer") from None
 
-    async def end_child(self) -> Ending:
-        """Kill the child if it still runs, and wait for its end."""
-        assert self._socket is not None
-        assert self._channel is not None
+    async def _start_or_close(self) -> None:
         try:
-            self._socket.send(b"e")
-            async with asyncio.timeout(_END_TIMEOUT):
-                return msgpack.decode(await self._channel.receive(), type=Ending)
-        except (EOFError, OSError):
-            await self.close()
-            return Ending(-signal.SIGKILL)
+            await self.start()
+        except BaseException:
+            await run_shielded(self.close())
+            raise
+
+    async def _fork(self, kind: ChildKind) -> Child:
+        assert self._socket is not None
+        with ExitStack() as on_error:
+            with ExitStack() as descriptors:
+                our_channel, their_channel = map(descriptors.enter_context, socket.socketpair())
+                our_control, their_control = map(descriptors.enter_context, socket.socketpair())
+                file = descriptors.enter_context(_shared_file())
+                file.truncate(POSITION_BYTES)
+                shared = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
+                shared[0] = IDLE
+                theirs = [their_channel.fileno(), their_control.fileno(), file.fileno()]
+                socket.send_fds(self._socket, [kind.value], theirs)
+                control = await Channel.open(our_control)
+                on_error.callback(control.close)
+                channel = await Channel.open(our_channel)
+                on_error.callback(channel.close)
+            async with asyncio.timeout(_ANSWER_TIMEOUT):
+                forked = msgpack.decode(await control.receive(), type=Forked)
+            if forked.errno:
+                raise OSError(forked.errno, os.strerror(forked.errno))
+            on_error.pop_all()
+        return Child(forked.pid, channel, control, shared)
 
     async def close(self) -> None:
-        """End the template and its child."""
+        """End the template and its children."""
         if self._socket is not None:
             with self._socket, suppress(OSError):
                 # A fork of the program can have a copy of the socket, so closing is not sufficient.
@@ -218,24 +269,24 @@ class Template:
 
 
 def _shared_file() -> BinaryIO:
-    """Return a file without a name, which the member and the template both map."""
+    """Return a file without a name, which the member and a child both map."""
     if hasattr(os, "memfd_create"):  # a container may have no directory for temporary files
         return os.fdopen(os.memfd_create("raftify"), "r+b")
     return tempfile.TemporaryFile()
 
 
-def _spawn(descriptors: tuple[int, int], path: list[str]) -> subprocess.Popen[bytes]:
+def _spawn(descriptor: int, path: list[str]) -> subprocess.Popen[bytes]:
     """Start a new interpreter. With -P, it imports nothing from the current directory."""
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # as multiprocessing
-    arguments = [sys.executable, *flags, "-P", "-c", _PROGRAM, *map(str, descriptors), *path]
+    arguments = [sys.executable, *flags, "-P", "-c", _PROGRAM, str(descriptor), *path]
     # Commands need no secret, and a program that they start would inherit it.
     environment = {name: text for name, text in os.environ.items() if name not in SECRET_VARIABLES}
     # The process inherits the blocked signals, so they cannot end it before it has its handlers.
-    stop_signals = [signal.Signals[name] for name in template_main.STOP_SIGNALS]
+    stop_signals = [signal.Signals[name] for name in STOP_SIGNALS]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, stop_signals)
     try:
         return subprocess.Popen(  # noqa: S603 - this package
-            arguments, stdin=subprocess.DEVNULL, pass_fds=descriptors, env=environment
+            arguments, stdin=subprocess.DEVNULL, pass_fds=[descriptor], env=environment
         )
     finally:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)

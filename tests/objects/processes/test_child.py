@@ -15,7 +15,8 @@ import pytest_asyncio
 
 from raftify import CommandFailed, Node
 from raftify.objects.jobs import steps
-from raftify.objects.processes.template import Channel, Template
+from raftify.objects.processes.channel import Channel
+from raftify.objects.processes.template import ChildKind, Template
 from raftify.objects.store.jobs import JobState
 from raftify.objects.store.lmdb_file import LmdbRecords
 from tests.objects.processes.hazards import Hazards
@@ -133,12 +134,12 @@ async def test_failed_starts_are_reported_and_repeated_with_growing_delays(
 ) -> None:
     times, fork = list[float](), Template.fork
 
-    async def fail_three_times(template: Template) -> Any:
+    async def fail_three_times(template: Template, kind: ChildKind) -> Any:
         times.append(asyncio.get_running_loop().time())
         if len(times) > 3:
             assert "no memory" in str(node.raft.state_machine().problems)
             assert not node.raft.state_machine().can_lead
-            return await fork(template)
+            return await fork(template, kind)
         raise OSError("no memory")
 
     monkeypatch.setattr(Template, "fork", fail_three_times)

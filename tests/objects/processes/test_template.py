@@ -13,8 +13,7 @@ import pytest
 
 from raftify import CommandFailed, ConfigError, State
 from raftify.concurrency.subprocesses import class_reference, load_class
-from raftify.objects.processes import template_main
-from raftify.objects.processes.template_main import Launch, digests_of
+from raftify.objects.processes.code import digests_of, load_same_class
 from raftify.objects.state.definition import definition_of
 from tests.objects.processes import hazards
 from tests.objects.processes.hazards import Hazards
@@ -58,9 +57,9 @@ async def test_commands_keep_the_members_code_after_a_deploy(
 def test_the_template_refuses_another_class(old: str, new: str, part: str) -> None:
     names: dict[str, Any] = {"__name__": hazards.__name__}
     exec(SOURCE.replace(old, new), names)
-    launch = Launch(class_reference(Hazards), digests_of(definition_of(names["Hazards"])), b"")
+    digests = digests_of(definition_of(names["Hazards"]))
     with pytest.raises(ConfigError, match=f"{part}.* differs"):
-        template_main._load(launch)
+        load_same_class(class_reference(Hazards), digests, {})
 
 
 def test_a_local_class_is_refused(tmp_path: Path) -> None:

@@ -1,0 +1,108 @@
+"""Checks that the template has imported the same code as the member.
+
+The template imports the class from the files, so it could get other code than the member runs. For
+example, the template is killed on Tuesday, and a deploy has replaced the files on Monday. A new
+template would have the new release, under a member with the old one. So `ClassCode` remembers the
+size and the modification time of each file that the program had imported when it created the
+`Node`. The member checks these files before and after each start of a template.
+
+The template itself compares the fields, the types and the version of the class with the member's.
+It also compares the bytecode of the commands, but not that of the functions that they call. It
+refuses other decimal settings, and other values of the globals that the code reads (`globals.py`).
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from hashlib import sha256
+from types import CodeType
+
+from raftify.concurrency.subprocesses import ClassReference, class_reference, load_class
+from raftify.errors import ConfigError
+from raftify.objects.processes.globals import settings_of
+from raftify.objects.state.definition import Definition, definition_of
+
+
+class ClassCode:
+    """Identifies a class and the files that this process has imported.
+
+    Raises:
+        ConfigError: no child process can run the class.
+    """
+
+    def __init__(self, definition: Definition) -> None:
+        if not hasattr(os, "fork") or not sys.executable or getattr(sys, "frozen", False):
+            raise ConfigError("subprocess=True needs a Python interpreter on Linux or macOS")
+        self.definition = definition
+        self.reference = class_reference(definition.kind)
+        self.digests = digests_of(definition)
+        # Use only plain modules and `vars`, because `getattr` would load a lazy module.
+        modules = [m for m in list(sys.modules.values()) if type(m) is type(sys)]
+        self._stamps = _stamps_of(filter(None, (vars(m).get("__file__") for m in modules)))
+
+    def check_files(self) -> None:
+        """Raise ConfigError if another process would import other code."""
+        for file, stamp in _stamps_of(self._stamps).items():
+            if stamp != self._stamps[file]:
+                raise ConfigError(f"{file} has changed since this program began: restart it")
+
+
+def _stamps_of(files: Iterable[str]) -> dict[str, tuple[int, int] | None]:
+    """Return the size and the modification time of each file, or None for a missing one."""
+    stamps: dict[str, tuple[int, int] | None] = dict.fromkeys(files)
+    for file in stamps:
+        with suppress(OSError):
+            stat = os.stat(file)  # noqa: PTH116 - much faster for a thousand files
+            stamps[file] = stat.st_size, stat.st_mtime_ns
+    return stamps
+
+
+def digests_of(definition: Definition) -> dict[str, bytes]:
+    """Return what two processes compare to find out whether they have the same class."""
+    # `Shape.name` is a hash of the fields, the types and the version of the class. It omits the
+    # defaults, because a default such as `datetime.now()` differs in each process.
+    digests = {"the shape of the data": definition.shape.name.encode()}
+    for name, method in definition.commands.items():
+        code = getattr(inspect.unwrap(method.function), "__code__", None)
+        # pytest rewrites `assert` only in the member's process, so such bytecode always differs.
+        if code is not None and "@pytest_ar" not in code.co_names:
+            digests[f"the command {name}"] = sha256(_describe(code).encode()).digest()
+    return digests
+
+
+def _describe(value: object) -> str:
+    """Return a text for bytecode or one of its constants that is equal in each process."""
+    if isinstance(value, CodeType):
+        return repr([value.co_code, value.co_names, *map(_describe, value.co_consts)])
+    return repr(sorted(map(repr, value)) if isinstance(value, frozenset) else value)
+
+
+def load_same_class(
+    reference: ClassReference,
+    expected_digests: dict[str, bytes],
+    expected_settings: dict[str, bytes],
+) -> Definition:
+    """Import the class. Raise ConfigError if it differs from the member's class.
+
+    Args:
+        expected_digests, expected_settings: `digests_of` and `settings_of` in the member.
+    """
+    definition = definition_of(load_class(reference))
+    digests = digests_of(definition)
+    for part, digest in expected_digests.items():
+        if digests.get(part) != digest:
+            raise ConfigError(f"{part} differs from that in the running program: restart it")
+    # A global that only one process has is no wrong value: its use raises NameError.
+    for name, digest in settings_of(definition).items():
+        if expected_settings.get(name, digest) != digest:
+            raise ConfigError(
+                f"a command reads {name}, which has another value after the import than in the "
+                "running program. Set it during the import, for example from an environment "
+                "variable, or keep it in a field. If each process may have another value, return "
+                "it from a function with `functools.cache`"
+            )
+    return definition
