@@ -168,9 +168,10 @@ def _reuse(earlier: _Answer) -> bytes:
         KeyReused(
             f"this key belongs to an earlier call of `{earlier.command}`, which has run. This call "
             "has another command or other arguments, so it had no effect. If it repeats the same "
-            "request, keep the key, because another key would run the command a second time: pass "
-            "the first arguments again, and create ids and timestamps in the command. Only a "
-            "different request needs a different key"
+            "request, keep the key, because another key would run the command a second time. The "
+            "likely cause is then a new id or timestamp in the arguments, for example from a "
+            "`default_factory` such as `uuid4`: pass the first values again, or create them in the "
+            "command. Only a different request needs a different key"
         )
     )
 

@@ -8,13 +8,15 @@ or loads a time with another zone. So `call_digests` hashes the values, and foll
 - Times with a zone are equal if they are the same instant. A `time` in a `ZoneInfo` has no offset,
   so the name of its zone counts, although Python ignores it.
 - The order of a set or a dict has no effect, except for an `OrderedDict`.
-- Unlike in Python, `True` differs from `1`, and NaN equals NaN.
+- Unlike in Python, `True` differs from `1`, and NaN equals NaN. A tuple equals a list, because
+  JSON turns it into one.
 
 A call has two hashes, and two calls are equal if one of the hashes is. The first covers all values.
-The second omits the values that the program has not chosen: the caller lists them under `IGNORABLE`
-(`forms/classes.py`). So it stays the same if a release adds a parameter with a default, or if a
-model gets a new id from its `default_factory`. The first hash is still needed, because after a
-round trip through JSON that id counts as chosen.
+The second omits the fields that have their constant default: the caller lists them under
+`IGNORABLE` (`forms/classes.py`). So it stays the same if a release adds a parameter with a default.
+The first hash is still needed, because `Decimal("0.00")` is not listed if the default is
+`Decimal(0)`. A value from a `default_factory` counts in both hashes, because it can distinguish two
+requests, as the current user does.
 
 The hashes are computed from the plain data. The forms only tell what the data cannot: whether a
 list is a set, and whether a map is a class. Data that the forms do not know counts as `Any`.
@@ -107,6 +109,9 @@ class _Hasher:
             wire = wire_of(plain)
             form = (form.member_for(plain) or ANY).unwrap()
         if isinstance(wire, bytes):
+            is_tuple = wire == b"tuple" or wire.startswith(b"tuple of ")
+            if is_tuple and type(plain[1]) is list:
+                return self._items(form, plain[1], deeper(depth))
             tag = b"set" if wire == b"frozenset" else wire
             return _digest("tag", [tag, self.value(form, plain[1], depth)])
         if type(plain) is dict and isinstance(form, FieldsForm):
@@ -124,10 +129,9 @@ class _Hasher:
         fields = []
         for name, item in plain.items():
             attribute = known.get(name)
-            # The program can have changed a generated list or object in place.
+            # The caller also lists a value from a factory, for a leader that lacks the field.
             is_generated = attribute is not None and attribute.default is MISSING
-            may_be_changed = is_generated and type(item) in (list, dict)
-            if name not in (UNSET, IGNORABLE) and (name not in ignorable or may_be_changed):
+            if name not in (UNSET, IGNORABLE) and (name not in ignorable or is_generated):
                 inner = attribute.form if attribute else ANY
                 fields.append(pack(name) + self.value(inner, item, depth))
         return _digest("map", sorted(fields))
