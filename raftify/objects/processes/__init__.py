@@ -5,5 +5,4 @@ template_main.py  the program of that process
 channel.py        the sockets between the processes
 code.py           checks that the template has imported the member's code
 commands.py       runs the executor in a child
-globals.py        compares the settings of the template with the member's, and seeds its generators
 """

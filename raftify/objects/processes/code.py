@@ -8,7 +8,8 @@ size and the modification time of each file that the program had imported when i
 
 The template itself compares the fields, the types and the version of the class with the member's.
 It also compares the bytecode of the commands, but not that of the functions that they call. It
-refuses other decimal settings, and other values of the globals that the code reads (`globals.py`).
+refuses other decimal settings, and other values of the globals that the code reads
+(`state/globals.py`).
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from types import CodeType
 
 from raftify.concurrency.subprocesses import ClassReference, class_reference, load_class
 from raftify.errors import ConfigError
-from raftify.objects.processes.globals import settings_of
 from raftify.objects.state.definition import Definition, definition_of
+from raftify.objects.state.globals import settings_of
 
 
 class ClassCode:

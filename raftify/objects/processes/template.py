@@ -54,7 +54,7 @@ from raftify.errors.logs import logs_json
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.code import ClassCode
-from raftify.objects.processes.globals import settings_of
+from raftify.objects.state.globals import settings_of
 from raftify.objects.store.replica import Replica
 from raftify.raft.config.protection import SECRET_VARIABLES
 

@@ -12,7 +12,7 @@ Invariants:
 
 - The template calls no method of the class, and opens neither the store nor gRPC.
 - A child keeps no descriptor of the template or of another child.
-- Each child seeds the random generators again (`globals.py`).
+- Each child seeds the random generators again (`state/globals.py`).
 - A child opens the store only for reading. On Linux, it limits itself to about half of the memory
   of the machine or container, unless the process has a limit already.
 - All these processes ignore SIGINT, SIGTERM and SIGHUP, so they run until the member has stopped.
@@ -50,7 +50,6 @@ from raftify.errors.logs import configure_logs
 from raftify.objects.processes.channel import frame, receive
 from raftify.objects.processes.code import load_same_class
 from raftify.objects.processes.commands import serve_commands
-from raftify.objects.processes.globals import find_reseeders
 from raftify.objects.processes.template import (
     POSITION_BYTES,
     STOP_SIGNALS,
@@ -61,6 +60,7 @@ from raftify.objects.processes.template import (
     Template,
 )
 from raftify.objects.state.definition import Definition
+from raftify.objects.state.globals import find_reseeders
 
 #: Seconds for a child to write its stack.
 _STACK_TIMEOUT: Final = 0.5

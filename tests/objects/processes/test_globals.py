@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from raftify import ConfigError
-from raftify.objects.processes.globals import find_reseeders, settings_of
 from raftify.objects.state.definition import definition_of
+from raftify.objects.state.globals import find_reseeders, settings_of
 from tests.objects.processes.single import single
 
 MODULE = """
