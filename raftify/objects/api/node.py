@@ -33,6 +33,7 @@ from raftify.objects.api.member import Member, MemberEnvironment, create_replica
 from raftify.objects.processes.code import ClassCode
 from raftify.objects.processes.commands import ChildRunner
 from raftify.objects.processes.template import Template
+from raftify.objects.state.globals import seed_generators
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
@@ -85,6 +86,7 @@ class Node(Member[S]):
     ) -> None:
         super().__init__(state, with_arguments(config, secret, insecure=insecure))
         self._definition.check_thread()
+        seed_generators(self._definition)
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
         self._data_dir = user_path("data_dir", data_dir)
         #: Describes the class for a child process. None if commands run on a thread.
@@ -107,6 +109,7 @@ class Node(Member[S]):
         if self._origin._block is not None:
             raise ConfigError("this node is running already: enter its `with` block only once")
         self._definition.check_thread()
+        seed_generators(self._definition)
         block = self._origin._block = self._run()
         self._monitor.has_failed_to_start = False
         try:

@@ -1,4 +1,4 @@
-"""The globals of the user's modules in a child process: settings and random generators.
+"""The globals of the user's modules: settings and random generators.
 
 The template imports the module of the class, and does not run the program's `main`. So a child has
 the globals as they are after the import. That causes two problems.
@@ -18,13 +18,16 @@ Ordinary modules also have globals that differ without harm, so these are not co
 - the globals of libraries, and those that only queries and effects read, which run in the member.
 
 Second, each child would continue a random generator of the template at the same point. After the
-replacement of a child, ids would repeat. So each child calls the results of `find_reseeders`. This
-includes a generator with a fixed seed, because it would repeat ids as well.
+replacement of a child, ids would repeat. So each child calls the results of `find_reseeders`. A
+generator with a fixed seed, such as `random.Random(42)`, also repeats its ids without children:
+after a restart, and on the next leader. So `Node` and `Bank()` call `seed_generators`. It uses the
+same search as `settings_of`, because the other generators of that process belong to the program.
 
 Invariants:
 
-- The comparison happens once, at the start of the node. It sees the names in the code, and so
-  neither `getattr` with a computed name nor an `import` in a function.
+- The search happens at the start of the node. It sees the names in the code, and so neither
+  `getattr` with a computed name nor an `import` in a function. It does not enter the objects of
+  libraries, except for the generators of numpy.
 - A global is never read through a property or `__getattr__`, which could load a lazy object.
 """
 
@@ -52,6 +55,7 @@ from itertools import pairwise
 from numbers import Number
 from pathlib import PurePath
 from types import (
+    BuiltinMethodType,
     CodeType,
     FunctionType,
     MappingProxyType,
@@ -62,6 +66,7 @@ from types import (
 )
 from typing import Any, Final
 from uuid import UUID
+from weakref import WeakSet
 from zoneinfo import ZoneInfo
 
 from raftify.objects.state.definition import Definition
@@ -86,6 +91,9 @@ _CHANGING_INSTRUCTIONS: Final = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_ATTR")
 _LIBRARY_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
 _MISSING: Final = object()
 
+#: The classes whose commands use no generator. Tests create many instances, and a search is slow.
+_without_generators: Final = WeakSet[type]()
+
 
 def find_reseeders() -> list[Callable[[], object]]:
     """Return functions that give each random generator of this process a new seed.
@@ -93,24 +101,38 @@ def find_reseeders() -> list[Callable[[], object]]:
     Call it before `gc.freeze`, which hides objects from the search.
     """
     gc.unfreeze()  # the user's module can have called `gc.freeze`
+    kinds = _generator_classes()
+    return [partial(_reseed, each) for each in gc.get_objects() if _is_a(each, kinds)]
+
+
+def seed_generators(definition: Definition, source: random.Random | None = None) -> None:
+    """Give each random generator that the commands use a new seed.
+
+    Args:
+        source: provides the seeds, so that a test can repeat a run. The default is the system.
+    """
+    if definition.kind in _without_generators:
+        return
+    generators = _Search(definition).generators()
+    if not generators:
+        _without_generators.add(definition.kind)
+    for generator in generators:
+        _reseed(generator, source)
+
+
+def _generator_classes() -> tuple[type, ...]:
     numpy = sys.modules.get("numpy.random")
-    found: list[Callable[[], object]] = []
-    for each in gc.get_objects():
-        if _is_a(each, random.Random):
-            found.append(partial(_reseed, each))
-        elif numpy is not None and _is_a(each, numpy.BitGenerator):
-            found.append(partial(_reseed_numpy, each))
-    return found
+    return (random.Random, numpy.BitGenerator) if numpy else (random.Random,)
 
 
-def _reseed(generator: random.Random) -> None:
-    # A subclass may accept only a number. An adapter for another generator accepts no seed.
-    with suppress(NotImplementedError):
-        generator.seed(int.from_bytes(os.urandom(32)))
-
-
-def _reseed_numpy(generator: Any) -> None:
-    generator.state = type(generator)().state
+def _reseed(generator: Any, source: random.Random | None = None) -> None:
+    seed = (source or random.SystemRandom()).getrandbits(256)
+    if _is_a(generator, random.Random):
+        # A subclass may accept only a number. An adapter for another generator accepts no seed.
+        with suppress(NotImplementedError):
+            generator.seed(seed)
+    else:
+        generator.state = type(generator)(seed).state
 
 
 def settings_of(definition: Definition) -> dict[str, bytes]:
@@ -212,6 +234,8 @@ class _Search:
         self._values: dict[str, object] = {}
         self._changed: set[str] = set()
         self._changed_values: list[object] = []
+        #: The globals that the code names, also those of libraries, such as `random.choice`.
+        self._globals: list[object] = []
         #: The results of `_digest`, by id and depth, each with its object.
         self._digests: dict[tuple[int, int], tuple[object, bytes]] = {}
 
@@ -238,6 +262,46 @@ class _Search:
             for name, value in self._values.items()
             if not f"{name}.".startswith(changed) and id(value) not in changed_ids
         }
+
+    def generators(self) -> list[object]:
+        """Run the search, and return the random generators that the code can reach."""
+        for kind in self._definition.hinted_types():
+            for field in getattr(kind, "__pydantic_fields__", {}).values():
+                self._visit(field.default_factory)
+        self.run()
+        kinds = _generator_classes()
+        level = [*self._globals, *self._seen.values()]
+        reached: dict[int, object] = {}
+        for _ in range(_MAX_DEPTH):
+            new = {id(v): v for v in level if id(v) not in reached and not _is_simple(v)}
+            reached |= new
+            level = [inner for value in new.values() for inner in self._held_by(value)]
+        return [value for value in reached.values() if _is_a(value, kinds)]
+
+    def _held_by(self, value: Any) -> list[object]:
+        """Return the objects in `value` that are generators of the code, or can contain one."""
+        if _is_a(value, (MethodType, BuiltinMethodType)):
+            return [value.__self__]
+        if _is_a(value, partial):
+            return [value.func, value.args, value.keywords]
+        if _is_a(value, FunctionType):
+            if not self._is_own(value.__globals__.get("__name__")):
+                return []
+            cells = gc.get_referents(*value.__closure__ or ())
+            return [value.__defaults__, value.__kwdefaults__, *cells]
+        if _is_a(value, (dict, MappingProxyType)):
+            return list(value.values())
+        if _is_a(value, _COLLECTIONS):
+            return list(value)
+        if str(type(value).__module__).startswith("numpy.random"):
+            return [getattr(value, "_bit_generator", None)]
+        if _is_a(value, _Receiver):
+            return [value.record]
+        if not _is_a(value, type) and (_is_record(value) or self._is_own(type(value).__module__)):
+            return [
+                _attribute(value, name) for name in _names_in(value) if name in self._attributes
+            ]
+        return []
 
     def _is_own(self, module_name: object) -> bool:
         """Return True for a module of the program, and False for one of a library."""
@@ -284,6 +348,7 @@ class _Search:
                 value = self._resolve(scope[first], attributes)
                 self._values[".".join([module, *use.names])] = value
                 self._visit(value)
+                self._globals.append(_in_modules(scope[first], attributes))
                 # `config.update()` of a module is a function, and changes nothing here.
                 if use.is_changed and not _is_a(value, FunctionType):
                     self._changed.add(".".join([module, *changed]))
@@ -420,6 +485,22 @@ def _attribute(value: object, name: str) -> object:
     if _is_a(found, MemberDescriptorType) and not _is_a(value, type):  # a slot
         return getattr(value, name, _MISSING)
     return found
+
+
+def _names_in(instance: object) -> list[str]:
+    """Return the names of the attributes that an instance stores, without running its code."""
+    names = [name for base in type(instance).__mro__ for name in vars(base).get("__slots__", ())]
+    with suppress(AttributeError):
+        names += object.__getattribute__(instance, "__dict__")
+    return names
+
+
+def _in_modules(value: object, attributes: list[str]) -> object:
+    """Return the first part of a name such as `numpy.random.rand` that is not a module."""
+    for name in attributes:
+        if _is_a(value, ModuleType):
+            value = vars(value).get(name)
+    return value
 
 
 def _wrapped_by(value: Any) -> list[object]:

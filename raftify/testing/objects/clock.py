@@ -15,6 +15,7 @@ from raftify.errors.arguments import MAX_SECONDS, signature_of
 from raftify.objects.jobs.effect_runs import call_function
 from raftify.objects.jobs.steps import BeginEffect, EndEffect
 from raftify.objects.state.context import Context
+from raftify.objects.state.globals import seed_generators
 from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure
 from raftify.objects.state.jobs.scheduling import check_call_size
 from raftify.objects.state.memory import DirectAccess
@@ -48,13 +49,14 @@ class Clock:
 
     Args:
         states: instances such as `Bank()`, whose calls use this clock from now on.
-        seed: for their `context().random`.
+        seed: for their `context().random`, which otherwise has the seed 0, and for the other
+            generators that their commands use.
 
     Raises:
         ConfigError: an argument is invalid, or a state has jobs with the times of another clock.
     """
 
-    def __init__(self, *states: State, seed: int = 0) -> None:
+    def __init__(self, *states: State, seed: int | None = None) -> None:
         self._now = datetime(2030, 1, 1, tzinfo=UTC)
         self._elapsed = _NO_TIME
         self._has_advanced = False
@@ -68,7 +70,9 @@ class Clock:
                     f"this {access.definition.name} has jobs with the times of another clock: "
                     "create the Clock before the first command"
                 )
-            access.clocks, access.random = self._read, Random(seed)
+            access.clocks, access.random = self._read, Random(seed or 0)
+            if seed is not None:
+                seed_generators(access.definition, Random(f"{seed}/generators"))
             access.context = Context(access.context.revision, 0.0, 0.0, access.random)
             self._drivers.append(InstanceDriver(access))
 

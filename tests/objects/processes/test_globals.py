@@ -244,8 +244,8 @@ def test_each_generator_gets_a_new_seed(monkeypatch: pytest.MonkeyPatch) -> None
     class BitGenerator:
         """Has the interface of numpy's class."""
 
-        def __init__(self) -> None:
-            self.state = random.SystemRandom().random()
+        def __init__(self, seed: int = 0) -> None:
+            self.state = seed
 
     class Dice(random.Random):
         def seed(self, a: Any = 0, version: int = 2) -> None:
