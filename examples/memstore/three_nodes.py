@@ -4,6 +4,7 @@ import asyncio
 import json
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
+from urllib.parse import quote, unquote
 
 from raftify import AbstractLogEntry, AbstractStateMachine, LmdbStorage, Raft, create_client
 
@@ -16,12 +17,12 @@ class SetCommand(AbstractLogEntry):
     value: str
 
     def encode(self) -> bytes:
-        return f"{self.key}={self.value}".encode()
+        return f"{quote(self.key)}={self.value}".encode()  # a key can contain "="
 
     @classmethod
     def decode(cls, data: bytes) -> "SetCommand":
         key, _, value = data.decode(errors="replace").partition("=")  # accepts any bytes
-        return cls(key, value)
+        return cls(unquote(key), value)
 
 
 class HashStore(AbstractStateMachine):
