@@ -157,7 +157,9 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         max_pending_requests=pick([8, 65_536]),
         max_send_queue_bytes=pick([MIB // 16, 64 * MIB]),  # 4 or 4,096 messages
         archive_compacted_logs=run_config.archive_logs,
-        compacted_log_size_threshold=0,
+        compacted_log_size_threshold=0
+        if run_config.archive_logs
+        else Config.compacted_log_size_threshold,
     )
 
 

@@ -155,6 +155,12 @@ def _check_settings_have_effect(storage: StableStorage, node_id: int, config: Co
             "compacted_log_dir has no effect without the archive: set archive_compacted_logs, or "
             "remove the directory from the settings"
         )
+    has_threshold = config.compacted_log_size_threshold != Config.compacted_log_size_threshold
+    if has_threshold and not config.archive_compacted_logs:
+        raise ConfigError(
+            "compacted_log_size_threshold has no effect without the archive: set "
+            "archive_compacted_logs, or remove the threshold from the settings"
+        )
     if not isinstance(storage, RecordStorage):
         return
     for name in ("lmdb_map_size", "entry_cache_bytes"):

@@ -66,6 +66,7 @@ async def test_invalid_arguments(wrong: dict[str, Any], message: str, tmp_path: 
         {"raft_config": RaftConfig(id=2)},
         {"learner": True},
         {"compacted_log_dir": "archive"},
+        {"compacted_log_size_threshold": 0},
     ],
 )
 def test_bootstrap_rejects_settings_without_effect(setting: dict[str, Any], tmp_path: Path) -> None:
