@@ -354,8 +354,13 @@ def _options(hint: Any, notes: tuple[Any, ...], place: str) -> Iterator[_Option]
 
 
 def plain_hint(hint: Any, place: str) -> Any:
-    """Return `hint` without `Annotated`, `NewType` and aliases. A union stays as it is."""
+    """Return `hint` without `Annotated`, `NewType` and aliases. A union stays as it is.
+
+    The exception is a union of `Literal`s, which becomes one `Literal`.
+    """
     options = [*_options(hint, (), place)]
+    if len(options) > 1 and all(get_origin(option.hint) is Literal for option in options):
+        return Literal[tuple(option.hint for option in options)]
     return options[0].hint if len(options) == 1 else hint
 
 
