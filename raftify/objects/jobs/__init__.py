@@ -4,6 +4,8 @@
     effect_runs.py  runs the attempts of effects
     survival.py     reports that a term has ended for another reason than a job
     steps.py        in the executor: the transactions that begin and end attempts
+    claims.py       in the executor: the step that finds the due jobs
+    attempts.py     in the executor: when a job is repeated, and when it becomes a dead letter
     idempotency.py  in the executor: calls with a key
     operation.py    the numbers and problems for `status`, and the request of `raftify-cli jobs`
 

@@ -10,7 +10,7 @@ and gets 7, too. `pay(20)` with "k1" gets KeyReused. All callers and commands sh
 
 After 24 hours, the key counts as new. The clock is the cluster's elapsed time, which advances only
 while a leader exists. A second record for each key is sorted by the time of expiry, so that
-`expire_keys` finds and deletes the old keys. The step `Claim` (`steps.py`) calls it.
+`expire_keys` finds and deletes the old keys. The step `Claim` (`claims.py`) calls it.
 
 Invariants:
 

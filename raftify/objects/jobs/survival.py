@@ -4,7 +4,7 @@ A new leader finds attempts that an earlier leader has begun and not ended. The 
 why. The job can have crashed that leader, and must then not be repeated forever. But usually the
 leader has transferred its role, was stopped, or has lost an election, and the job is correct. Only
 the former leader knows the cause. So a member whose term ends with open attempts sends the step
-`Survived` to the current leader, and `steps.py` does not count these attempts. A member that has
+`Survived` to the current leader, and these attempts do not count (`attempts.py`). A member that has
 crashed sends nothing.
 
 For example, node 1 runs a timer in term 4, and transfers its role to node 2. Node 1 sends
@@ -13,7 +13,7 @@ cleanly, it sends the report before the stop: to node 2, or to itself if it stil
 
 A job can cause a clean stop, too, for example by sending SIGTERM to its own process. The member
 cannot tell this from the stop by an operator. So the report says whether the member stops, and
-`steps.py` excuses only a limited number of stops for each job. Transfers have no such limit.
+`attempts.py` excuses only a limited number of stops for each job. Transfers have no such limit.
 
 A job can also cost its leader the role without a crash, by blocking the event loop or by holding
 the GIL. So the member watches its event loop while attempts are open. It sends no report if the

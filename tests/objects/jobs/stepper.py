@@ -9,15 +9,9 @@ from typing import Any
 
 from raftify import State, command
 from raftify.concurrency.wall_clock import time_after
+from raftify.objects.jobs.claims import Claim, Claimed, decode_claimed
 from raftify.objects.jobs.idempotency import key_header, run_with_key
-from raftify.objects.jobs.steps import (
-    Claim,
-    Claimed,
-    JobStep,
-    RunTimer,
-    StepTransaction,
-    decode_claimed,
-)
+from raftify.objects.jobs.steps import JobStep, RunTimer, StepTransaction
 from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of

@@ -14,7 +14,7 @@ import pytest
 import pytest_asyncio
 
 from raftify import CommandFailed, Node
-from raftify.objects.jobs import steps
+from raftify.objects.jobs.attempts import MAX_UNFINISHED
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.template import ChildKind, Template
 from raftify.objects.store.jobs import JobState
@@ -101,7 +101,7 @@ async def test_timers_that_harm_their_process_become_dead_letters(
         while (job := stored_job(node.raft.state_machine(), name)) and job.state != JobState.DEAD:  # noqa: ASYNC110 - it has no event
             await asyncio.sleep(0.05)
         assert job is not None
-        assert job.attempts == steps.MAX_UNFINISHED
+        assert job.attempts == MAX_UNFINISHED
         assert cause in job.error
     assert await node.call(Hazards.add) == count + 3
     assert node.raft.metrics().term == term

@@ -2,7 +2,7 @@
 
 A command can run again or be undone, so it must not charge a card or send a mail. It schedules an
 effect instead, which the leader runs after the commit (`jobs/effect_runs.py`). After a failure, the
-effect is repeated (`jobs/steps.py`), so it can happen more than once.
+effect is repeated (`jobs/attempts.py`), so it can happen more than once.
 
 This module runs no job. It has the decorator, which checks the function and stores its limits, and
 `EFFECTS`, the registry of all effects of the process. It also defines `EffectFailure`, which a

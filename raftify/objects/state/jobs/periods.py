@@ -1,7 +1,7 @@
 """The times of a periodic command: an interval, or `Cron`.
 
-A period has a start and an end, and the command runs at its end. `jobs/steps.py` stores the current
-period, uses these functions to compute the next one, and creates the job that runs the command.
+A period has a start and an end, and the command runs at its end. `jobs/claims.py` stores the
+current period, uses these functions to compute the next one, and creates the job of the command.
 
 After an outage, the command runs once for all missed periods. An interval keeps its rhythm, so a
 late run does not delay the later ones. A `Cron` has five fields and a time zone, and follows

@@ -1,0 +1,207 @@
+"""The rules for the attempts of a job: when it is repeated, and when it becomes a dead letter.
+
+The transactions of `steps.py` and `claims.py` change the jobs through `Attempts`.
+
+After an ordinary failure, a job is repeated after 1 s, 2 s, 4 s and so on, up to 10 min. A job can
+fail ten times, unless it is an effect with `attempts`. Then the job is a dead letter. But if the
+command for an effect's result accepts an `EffectFailure`, that command gets the failure instead.
+
+An attempt can also be *unfinished*: a timer exceeds its time limit or loses its child process, or a
+term ends during the attempt, and its leader does not report that it has survived. The third
+unfinished attempt ends a job like its last failure. A crash interrupts all running jobs, and any of
+them can be the cause. So a job with unfinished attempts is a *suspect*. A suspect timer is claimed
+without other timers. The last attempt of a suspect does not overlap with any other suspect.
+
+A job can also stop its leader cleanly, but usually an operator does that. So the first ten clean
+stops during the attempts of a job are excused. Each later one makes the attempt unfinished.
+
+For example, the effects A and B run on node 1, and A crashes the process. Node 2 finds both still
+RUNNING, starts them again, and crashes, too. The next leader runs them one after the other. B
+succeeds, and A crashes a third leader, and becomes a dead letter.
+
+Invariants:
+
+- An attempt counts against a job only if the job can have caused its end. It does not count if the
+  leader has survived it, or if the storage quota has refused its changes. The failure of a timer
+  does not count while the clock is not set. The exception is the `attempts` of an effect, which
+  limits all its runs: an interrupted one can have happened, too.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from msgspec import structs
+
+from raftify.concurrency.wall_clock import is_unset
+from raftify.errors import RaftifyError
+from raftify.errors.text import short_line
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure, EffectLimits
+from raftify.objects.state.overlay import Overlay
+from raftify.objects.state.transaction import CommandOutcome
+from raftify.objects.store.jobs import (
+    JobRecord,
+    Jobs,
+    JobState,
+)
+from raftify.objects.store.records import Changes, Reader
+
+#: The maximum number of failures of a timer, and of an effect without `attempts`. Their delays add
+#: up to more than eight minutes, so a job survives a rolling release during which the leader lacks
+#: its code.
+MAX_FAILURES: Final = 10
+#: A job also becomes a dead letter after this number of attempts that did not end, for example by
+#: a crash or the time limit. The limit is low, because each such attempt stops all commands.
+MAX_UNFINISHED: Final = 3
+#: This number of clean stops of its leaders does not count against a job. A rolling restart can
+#: interrupt a long job once for each voter, so this is enough for two restarts of five voters.
+_EXCUSED_STOPS: Final = 10
+#: Seconds before the second attempt. The delay doubles with each attempt, up to the maximum.
+_FIRST_DELAY: Final = 1.0
+_MAX_DELAY: Final = 600.0
+#: Seconds for which a periodic command pauses after `MAX_UNFINISHED` unfinished attempts. The pause
+#: doubles with each further one, up to the maximum.
+_FIRST_PAUSE: Final = 60.0
+_MAX_PAUSE: Final = 6 * 3600.0
+
+
+def limits_of(effect: str) -> EffectLimits:
+    """Return the limits of an effect.
+
+    An effect that this release lacks has the default limits. Its attempts fail, until a leader has
+    the effect.
+    """
+    return EFFECTS[effect]._limits if effect in EFFECTS else EffectLimits()
+
+
+def has_used_attempts(job: JobRecord) -> bool:
+    """Return True if `job` has failed too often, or is an effect that has used its `attempts`."""
+    limit = limits_of(job.effect).attempts
+    return job.failures >= MAX_FAILURES if limit is None else job.attempts >= limit
+
+
+class Attempts:
+    """Collects the changes of jobs in one transaction.
+
+    Attributes:
+        view: the state, with the changes up to the last `flush`.
+        now: the leader's own wall clock. It also follows a small step back, unlike `Context.now`.
+        term: during a `Claim`, the leader's term.
+    """
+
+    def __init__(self, definition: Definition, view: Reader, context: Context) -> None:
+        self._definition = definition
+        self.view = Overlay(view)
+        self.jobs = Jobs(self.view)
+        self.outcome = CommandOutcome(b"", "")
+        origin = context._origin
+        self.now = origin.wall_clock
+        self.elapsed = origin.elapsed
+        self.is_clock_unset = is_unset(context._timestamp, origin.wall_clock)
+        self.term = 0
+
+    def flush(self) -> None:
+        """Move the changes of the jobs to the outcome, and show them to later scans."""
+        if records := self.jobs.records:
+            self.view.update(Changes(records))
+            self.outcome.add_records(records)
+            self.jobs.records = {}
+
+    def change(self, job: JobRecord, **values: object) -> JobRecord:
+        """Store `job` with other values, and return it. Report a new dead letter for the log."""
+        if values.get("state") is JobState.DEAD:
+            values["failed_at"] = self.now
+        changed = structs.replace(job, **values)
+        self.jobs.replace(job, changed)
+        if changed.state is JobState.DEAD:
+            self.outcome.job_failure = (
+                f"the job {job.name!r} of `{job.effect or job.command}` has become a dead letter "
+                f"in attempt {job.attempts}: {changed.error}"
+            )
+        return changed
+
+    def retry_at(self, attempts: int) -> float:
+        """Return the elapsed time for the next attempt, after this number of attempts."""
+        delay = min(_FIRST_DELAY * 2.0 ** min(attempts - 1, 32), _MAX_DELAY)
+        return round(self.elapsed + delay, 6)
+
+    def lost_terms(self, job: JobRecord) -> tuple[int, ...]:
+        """Return the terms whose end the job can have caused.
+
+        An attempt of the current term has not stopped its leader. It can be due nevertheless, if
+        the log has refused the step that ends it.
+        """
+        terms = job.lost
+        is_earlier = job.state is JobState.RUNNING and job.term < self.term
+        if is_earlier and job.term not in terms:
+            terms += (job.term,)
+        survived = self.jobs.survived_terms() if terms else ()
+        return tuple(term for term in terms if term not in survived)
+
+    def counted_terms(self, job: JobRecord) -> list[int]:
+        """Return the `lost_terms` without the clean stops that are excused."""
+        terms = self.lost_terms(job)
+        stopped = self.jobs.stopped_terms() if terms else ()
+        excused = [term for term in terms if term in stopped][:_EXCUSED_STOPS]
+        return [term for term in terms if term not in excused]
+
+    def unfinished(self, job: JobRecord) -> int:
+        """Return the number of the unfinished attempts that count against a job."""
+        return job.unfinished + len(self.counted_terms(job))
+
+    def wait_for_time(self, job: JobRecord, **values: object) -> None:
+        """Return a job to its queue, because the clock has gone back behind its `time`."""
+        self.change(job, state=JobState.WAITING, **values)
+        if job.delay_end is not None:
+            # A sweep has skipped this job during its attempt, so the next claim needs another one.
+            self.jobs.note_delay(job.time - job.delay_end)
+
+    def fail(self, job: JobRecord, error: str, *, is_unfinished: bool = False) -> None:
+        """End an attempt whose code has failed. Delay the job, unless this was its last attempt."""
+        error = short_line(error)
+        job = self.change(job, failures=job.failures + 1, unfinished=job.unfinished + is_unfinished)
+        if has_used_attempts(job) or (is_unfinished and self.unfinished(job) >= MAX_UNFINISHED):
+            self.give_up(job, error, is_unfinished=is_unfinished)
+        else:
+            self.delay(job, error)
+
+    def delay(self, job: JobRecord, error: str) -> None:
+        retry_at = self.retry_at(job.attempts)
+        self.change(job, state=JobState.DELAYED, retry_at=retry_at, error=error)
+
+    def give_up(self, job: JobRecord, error: str, *, is_unfinished: bool) -> None:
+        """Turn a job into a dead letter after its last attempt.
+
+        An effect whose `then` accepts an `EffectFailure` becomes a timer for that command instead.
+        """
+        method = self._definition.commands.get(job.command)
+        failure = EffectFailure(error, job.key)
+        if job.effect and method is not None and method.accepts_first(failure):
+            try:
+                call = method.with_first(job.call, failure)
+            except RaftifyError as other:
+                error = short_line(f"{error}; {other}")
+            else:
+                self.outcome.job_failure = self.outcome.job_failure or (
+                    f"the job {job.name!r} of `{job.effect}` has failed in its last attempt, so "
+                    f"`{job.command}` gets an EffectFailure: {error}"
+                )
+                self.pass_outcome(job, call)
+                return
+        # Only a periodic command uses the pause: its next period replaces the dead letter.
+        doublings = min(self.unfinished(job) - MAX_UNFINISHED, 32)
+        pause = min(_FIRST_PAUSE * 2.0**doublings, _MAX_PAUSE) if is_unfinished else 0.0
+        self.change(job, state=JobState.DEAD, retry_at=self.elapsed + pause, error=error)
+
+    def pass_outcome(self, job: JobRecord, call: bytes) -> None:
+        """Replace an effect by a timer for its `then`, which is due at once.
+
+        If that command fails, only the command is repeated, and not the effect.
+        """
+        timer = JobRecord(
+            job.name, job.key, job.order, 0.0, job.command, call,
+            state=JobState.DELAYED, retry_at=self.elapsed, has_begun=True,
+        )  # fmt: skip
+        self.jobs.replace(job, timer)

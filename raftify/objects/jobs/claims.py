@@ -1,0 +1,304 @@
+"""The step `Claim`, which finds the jobs that are due and begins their attempts.
+
+`steps.py` describes the steps, and `attempts.py` the limits of the attempts.
+
+A delay ends at a `time` on the wall clock, so that an outage counts. But a delay of 20 s that began
+on a clock ten years ahead would last ten years. So the job also stores its end in elapsed time.
+After a step back of more than `MAX_SKEW`, the claims *sweep* the jobs, a limited number at a time.
+Each delay that the step has prolonged loses its `time`, and waits for its end in elapsed time. A
+new `time` would be early if the step back was the error. A job for a `datetime` does not change.
+
+Invariants:
+
+- No effect runs before `has_begun` of its job is committed, so `cancel` can rely on that field.
+- A job never starts before its `time` on the leader's wall clock, and none is claimed while the
+  jobs are paused after a restore. A corrected delay never starts before its end in elapsed time.
+- A periodic command has at most one job, and runs once for any number of missed periods. The next
+  period replaces its dead letter. After unfinished attempts, it does so only after a pause, which
+  doubles with each further one, and the new job ends at its first unfinished attempt.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec import Struct, msgpack, structs
+
+from raftify.concurrency.wall_clock import FIRST_SET_TIME, MAX_SKEW
+from raftify.objects.jobs.attempts import MAX_UNFINISHED, Attempts, has_used_attempts, limits_of
+from raftify.objects.jobs.idempotency import expire_keys
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.jobs.periods import Cron, next_time, period_start
+from raftify.objects.store.jobs import (
+    PERIODIC_PREFIX,
+    DelayClock,
+    JobRecord,
+    JobState,
+    Period,
+    decode_job,
+)
+
+#: Seconds for which a job waits for the report of a former leader, before a lost attempt ends it.
+_REPORT_SECONDS: Final = 10.0
+#: One `Claim` takes at most this number of timers, and of jobs of each effect.
+_CLAIM_JOBS: Final = 64
+#: A `Claim` takes no further job after its jobs have exceeded these bytes, because it writes each
+#: job to the log again.
+_CLAIM_BYTES: Final = 256 << 10
+#: One `Claim` reads at most this number of jobs for a sweep.
+_SWEEP_JOBS: Final = 500
+#: About the bytes of a job's records without its calls.
+_JOB_BYTES: Final = 512
+_LOST: Final = "its leader crashed, was blocked or became unreachable during the attempt"
+_STOPPED: Final = "its leaders have stopped cleanly during many attempts: check if it stops them"
+_INTERRUPTED: Final = "its last attempt was interrupted, for example by a change of the leader"
+
+
+class Claim(Struct, array_like=True, tag=True):
+    """Begins an attempt of some jobs that are due. Its result is `Claimed`.
+
+    Attributes:
+        busy: for each effect, the number of its calls that have not ended on this member.
+        running: the keys of the jobs whose effects this leader still runs. Such an attempt is not
+            lost, even if its `retry_at` has passed.
+        suspects: the names of those running jobs that have had unfinished attempts, by their keys.
+        term: the term of this leader.
+    """
+
+    busy: dict[str, int] = {}
+    running: set[str] = set()
+    suspects: dict[str, str] = {}
+    term: int = 0
+
+
+class Claimed(Struct, array_like=True):
+    """The result of a `Claim`.
+
+    Attributes:
+        jobs: the jobs whose attempts have begun.
+        next_time, next_elapsed: the next `Claim` is due at this time of the wall clock, or at this
+            elapsed time. 0 means at once.
+        context: the revision, `now`, the elapsed time and the wall clock, for the effects.
+    """
+
+    jobs: list[JobRecord] = []
+    next_time: float = math.inf
+    next_elapsed: float = math.inf
+    context: tuple[int, float, float, float] = (0, 0.0, 0.0, 0.0)
+
+
+decode_claimed: Final = msgpack.Decoder(Claimed).decode
+
+
+def _is_prolonged(job: JobRecord, offset: float) -> bool:
+    """Return True if a step back has prolonged the delay of `job` by more than `MAX_SKEW`.
+
+    `offset` is the wall clock minus the elapsed time, after that step.
+    """
+    return job.delay_end is not None and job.time - job.delay_end > offset + MAX_SKEW
+
+
+class Claimer:
+    """Computes the changes of one `Claim`, and collects them in `attempts`."""
+
+    def __init__(self, definition: Definition, attempts: Attempts, context: Context) -> None:
+        self._definition = definition
+        self._attempts = attempts
+        self._jobs = attempts.jobs
+        self._now = attempts.now
+        self._elapsed = attempts.elapsed
+        self._context = context
+        self._origin = context._origin
+        self._claimed_bytes = 0
+        #: The highest number of unfinished attempts among the jobs that run.
+        self._running_unfinished = 0
+
+    def run(self, step: Claim) -> Claimed:
+        """Begin the attempts of the jobs that are due, and return them."""
+        context = self._context
+        claimed = Claimed(
+            context=(context.revision, context._timestamp, context.elapsed, self._now)
+        )
+        expired, claimed.next_elapsed = expire_keys(self._attempts.view, self._elapsed)
+        self._jobs.records |= expired.records
+        if self._jobs.is_paused():
+            return claimed
+        self._attempts.term = step.term
+        suspects = filter(None, (self._jobs.find(name, key) for key, name in step.suspects.items()))
+        self._running_unfinished = max(map(self._attempts.unfinished, suspects), default=0)
+        if self._attempts.is_clock_unset:
+            claimed.next_time = FIRST_SET_TIME
+        else:
+            self._sweep_delays(claimed)
+            self._start_periods(claimed)
+        self._attempts.flush()
+        # "" selects the timers, which have no limit of concurrency.
+        for effect in ("", *self._jobs.effects()):
+            free = limits_of(effect).concurrency - step.busy.get(effect, 0) if effect else math.inf
+            # An effect at its limit needs no time for the next `Claim`: the end of one of its calls
+            # wakes the scheduler.
+            if free > 0:
+                self._claim_from_queue(effect, min(free, _CLAIM_JOBS), step.running, claimed)
+        return claimed
+
+    def _sweep_delays(self, claimed: Claimed) -> None:
+        """Begin a sweep if the clock has gone back, and correct the next delays."""
+        if (clock := self._jobs.delay_clock()) is None:
+            return
+        if clock.offset > self._now - self._elapsed + MAX_SKEW:
+            clock = DelayClock(self._now - self._elapsed, b"")
+        if clock.position is None:
+            return
+        position = None
+        for count, (place, data) in enumerate(self._jobs.listed(clock.position)):
+            if count == _SWEEP_JOBS or self._claimed_bytes > _CLAIM_BYTES // 2:
+                position = place
+                claimed.next_time = 0.0
+                break
+            job = decode_job(data)
+            if job.state is JobState.WAITING and _is_prolonged(job, clock.offset):
+                self._claimed_bytes += len(data) + _JOB_BYTES
+                self._attempts.change(job, state=JobState.DELAYED, time=0.0, retry_at=job.delay_end)
+        self._jobs.set_delay_clock(DelayClock(clock.offset, position))
+
+    def _start_periods(self, claimed: Claimed) -> None:
+        """Create the jobs of the periodic commands that are due, and store their periods."""
+        periods = self._jobs.periods()
+        for number, command in enumerate(self._definition.periods):
+            period = self._start_period(command, number, periods.pop(command, None))
+            self._jobs.set_period(command, period)
+            claimed.next_time = min(claimed.next_time, period.end)
+        # This release lacks the remaining periodic commands. Keep their periods, because the next
+        # leader can have them again.
+        for command, period in periods.items():
+            self._jobs.set_period(command, structs.replace(period, end=0.0))
+
+    def _start_period(self, command: str, number: int, last: Period | None) -> Period:
+        """Create the job of a periodic command if it is due. Return the current period."""
+        every, now = self._definition.periods[command], self._now
+        # A changed `Cron` begins a new period. Otherwise a nightly command that moves from 02:00 to
+        # 03:00 would run at once when it is deployed at noon.
+        cron = f"{every.expression} {every.zone}" if isinstance(every, Cron) else ""
+        if last is not None and last.cron != cron:
+            last = None
+        start = now if last is None else last.start
+        name = PERIODIC_PREFIX + command
+        # Begin again if the stored start is more than two periods in the future: a wrong clock has
+        # written it, and the command could wait for years. A smaller difference can be the skew
+        # between two leaders, and a new beginning would run a period twice.
+        if last is None or (start > now and start > next_time(every, next_time(every, now))):
+            start, old = now, self._jobs.get(name)
+            if old is not None and old.time > now and old.state is not JobState.DEAD:
+                # The wrong clock has also created this job. It would block all later periods.
+                self._jobs.replace(old, None)
+        elif (due := next_time(every, start)) <= now:
+            start, old = period_start(every, due, now), self._jobs.get(name)
+            # Skip this period if the last job still waits or runs. The new job replaces a dead
+            # letter, but only after its pause. It inherits the count of the unfinished attempts.
+            if old is None or (old.state is JobState.DEAD and old.retry_at <= self._elapsed):
+                job = structs.replace(
+                    self._origin.new_job(number, due),
+                    name=name,
+                    command=command,
+                    call=self._definition.commands[command].encode_call((), {}),
+                    unfinished=0 if old is None else self._attempts.unfinished(old),
+                )
+                self._jobs.replace(old, job)
+        interval = 0.0 if isinstance(every, Cron) else every.total_seconds()
+        return Period(start, next_time(every, start), cron, interval)
+
+    def _claim_from_queue(
+        self, effect: str, free: float, running: set[str], claimed: Claimed
+    ) -> None:
+        """Begin the attempts of up to `free` due timers, or due jobs of one effect."""
+        taken = 0.0
+        for job in self._due_jobs(effect, running, claimed):
+            # Any timer of a lost claim can have stopped the leader. So each one is now claimed
+            # without other timers. If it stops the leader again, the others lose no attempt.
+            is_suspect = not effect and self._attempts.unfinished(job) > 0
+            if taken >= free or self._claimed_bytes > _CLAIM_BYTES or (is_suspect and taken):
+                claimed.next_time = 0.0
+                return
+            taken += free if is_suspect else 1
+            self._claimed_bytes += len(job.call) + len(job.effect_call) + _JOB_BYTES
+            if (begun := self._begin_attempt(job)) is not None:
+                claimed.jobs.append(begun)
+                self._running_unfinished = max(
+                    self._running_unfinished, self._attempts.unfinished(begun)
+                )
+            else:
+                claimed.next_time = 0.0
+
+    def _due_jobs(self, effect: str, running: set[str], claimed: Claimed) -> Iterator[JobRecord]:
+        """Yield the due jobs: first those that wait for `retry_at`, then those with a `time`.
+
+        The time of the first job that is not due is noted in `claimed`.
+        """
+        retries = 0
+        for time, name in self._jobs.queue(effect, is_retry=True):
+            if time > self._elapsed:
+                claimed.next_elapsed = min(claimed.next_elapsed, time)
+                break
+            if (job := self._jobs.get(name)) is not None and job.key not in running:
+                if self._must_wait(job):
+                    continue
+                yield job
+                # This queue gets only half of a claim. It also has the jobs without a time, and
+                # timers that schedule each other for now would otherwise block those with a time.
+                if (retries := retries + 1) == _CLAIM_JOBS // 2:
+                    claimed.next_time = 0.0
+                    break
+        for time, name in self._jobs.queue(effect, is_retry=False):
+            if time > self._now:
+                claimed.next_time = min(claimed.next_time, time)
+                break
+            if (job := self._jobs.get(name)) is not None and not self._must_wait(job):
+                yield job
+
+    def _must_wait(self, job: JobRecord) -> bool:
+        """Return True if `job` and a running job are suspects, and one has its last attempt.
+
+        A crash would not show which of the two has caused it. The end of the running job leads to
+        the next `Claim`.
+        """
+        if not self._running_unfinished:
+            return False
+        own = self._attempts.unfinished(job)
+        return own > 0 and max(own, self._running_unfinished) >= MAX_UNFINISHED - 1
+
+    def _begin_attempt(self, job: JobRecord) -> JobRecord | None:
+        """Mark a due job as RUNNING, and return it. Return None if it must not run now."""
+        # A leader that lacks the effect does not know its limit, so the job need not be RUNNING.
+        if job.attempts > job.failures and has_used_attempts(job):
+            self._attempts.give_up(job, _INTERRUPTED, is_unfinished=False)
+            return None
+        lost = self._attempts.lost_terms(job)
+        is_lost = job.state is JobState.RUNNING and job.term in self._attempts.counted_terms(job)
+        error = job.error
+        if is_lost:
+            error = _STOPPED if job.term in self._jobs.stopped_terms() else _LOST
+        if is_lost and self._attempts.unfinished(job) >= MAX_UNFINISHED:
+            if job.term in job.lost:
+                self._attempts.give_up(job, error, is_unfinished=True)
+            else:
+                # The report of the former leader can arrive after the first claim of this one.
+                self._attempts.change(job, lost=lost, retry_at=self._elapsed + _REPORT_SECONDS)
+            return None
+        # An earlier attempt began on a clock that was ahead. Wait until the time has really come.
+        if job.time > self._now:
+            self._attempts.wait_for_time(job, lost=lost, error=error)
+            return None
+        attempts = job.attempts + 1
+        return self._attempts.change(
+            job,
+            state=JobState.RUNNING,
+            attempts=attempts,
+            retry_at=self._attempts.retry_at(attempts),
+            term=self._attempts.term,
+            lost=lost,
+            error=error,
+            has_begun=job.has_begun or bool(job.effect),
+        )
