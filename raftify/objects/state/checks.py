@@ -5,7 +5,7 @@ stored. So the transaction fails in these cases:
 
 - **A read changes the state.** Its changes are not stored, so two callers of a query with
   `self.next_id += 1` would get the same id. An assignment or a deletion fails at once. A change in
-  place is found at the end of the read, which encodes the objects again (`LoadedRecords`).
+  place is found by encoding each object again, when the read frees it or ends (`LoadedRecords`).
 - **A command stores one mutable object in two places.** After `self.history[n] = order`, the next
   command would get two orders, and change only one of them (`describe_shared`).
 - **A command breaks a limit**, such as `Field(ge=0)`. The class promises the limit to each reader
@@ -35,17 +35,16 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import count, islice
+from itertools import count
 from types import FrameType
 from typing import Any, Final, NamedTuple, NoReturn
 
 from raftify.objects.values.limits import LimitedRecord, new_violation
 from raftify.objects.values.shape import Field
 
-#: A read on a node compares this number of records, the last ones that it has used. That finds
-#: "search, then change" and a loop that changes each record. A comparison of all records would
-#: nearly double the time of a scan, so only the test tools do that.
-COMPARED_RECORDS: Final = 8
+#: A read keeps this number of the records that it has used last. Otherwise a loop that looks up
+#: two large records would decode them in each pass.
+_RECENT_RECORDS: Final = 8
 #: A read frees the records that its code no longer holds after it has loaded this number of bytes.
 _KEPT_BYTES: Final = 16 << 10
 #: An estimate of the memory for the objects of a record, in addition to its stored bytes.
@@ -109,19 +108,20 @@ class LoadedRecords:
     A lookup returns the same object as an earlier one while the code holds it or a part of it. So
     `is` works as in a command, as in `[user for user in users.values() if user is not oldest]`.
     The other objects are freed from time to time, so a scan of any size needs little memory.
+    Each object is compared with its record before it is freed, so each change in place is found.
 
     Args:
-        compares_all: keep and compare all records, as the test tools do.
+        refuse: fails the read. It gets the name of a changed record.
     """
 
-    __slots__ = ("_compared", "_records", "_room")
+    __slots__ = ("_records", "_refuse", "_room")
 
-    def __init__(self, *, compares_all: bool) -> None:
+    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
         #: The object, the stored bytes and the table, by stored key.
         self._records: dict[bytes, tuple[Any, bytes, Field]] = {}
-        self._compared = sys.maxsize if compares_all else COMPARED_RECORDS
+        self._refuse = refuse
         #: The bytes that can be loaded before the next call of `_free`.
-        self._room = sys.maxsize if compares_all else _KEPT_BYTES
+        self._room = _KEPT_BYTES
 
     def load(self, field: Field, key: bytes, data: bytes) -> Any:
         """Return the object for the record `key` of the table `field`, whose bytes are `data`."""
@@ -134,22 +134,23 @@ class LoadedRecords:
         self._records[key] = record
         return record[0]
 
-    def changed_place(self) -> str | None:
-        """Return the name of a compared record that the read has changed in place, or None."""
-        for key, (value, data, field) in islice(reversed(self._records.items()), self._compared):
-            if field.codec.was_changed(value, data):
-                return field.place(key)
-        return None
+    def check_unchanged(self) -> None:
+        """Fail the read if it has changed one of the kept records in place."""
+        for key in self._records:
+            self._compare(key)
 
-    def clear(self) -> None:
-        self._records.clear()
+    def _compare(self, key: bytes) -> None:
+        value, data, field = self._records[key]
+        if field.codec.was_changed(value, data):
+            self._refuse(field.place(key))
 
     def _free(self) -> None:
-        """Forget the records that the code does not hold, except for those to compare."""
+        """Compare and forget the records that the code does not hold, except for recent ones."""
         records = self._records
-        for key in [*records][:-COMPARED_RECORDS]:
+        for key in [*records][:-_RECENT_RECORDS]:
             field = records[key][2]
             if not field.codec.parts.is_held(records[key]):
+                self._compare(key)
                 del records[key]
         # The room grows with the kept records, so that the time of all calls is linear.
         self._room = _KEPT_BYTES + len(records) * _OBJECT_BYTES
