@@ -34,6 +34,7 @@ Invariants:
 - After an exception, the fields, tables, jobs and arguments are as they were at the call, or
   `describe_problem` says why not. The transaction then fails, even if its code has caught the
   exception.
+- A running loop continues as without the call, or the transaction fails in the same way.
 - A query or a method without a decorator has no savepoint. It is a part of the calling command.
 """
 
@@ -48,7 +49,7 @@ from types import FrameType
 from typing import Any, Final
 
 from raftify.objects.state.checks import Content
-from raftify.objects.values.saved import SavedObjects, slots_of
+from raftify.objects.values.saved import LoopSearch, SavedObjects, slots_of
 from raftify.objects.values.shape import Field
 
 #: The number of objects that the savepoints of one transaction can save, in about half a second.
@@ -68,6 +69,10 @@ _NOT_IN_TRY: Final = (
     "it was caught outside of a `try` statement, for example by `hasattr`, or the stack was full. "
     "Put the call into a `try` statement"
 )
+_IN_LOOP: Final = (
+    "it has added or removed items of a dict or a set during a loop over it, and the loop would "
+    "skip or repeat items. Loop over a copy, as in `for key in list(...)`"
+)
 #: The beginning of the names of the modules that call a command.
 _PACKAGE: Final = __name__.removesuffix("savepoints")
 
@@ -79,17 +84,17 @@ class _Savepoint:
         attributes: a copy of the `__dict__` of the instance.
         first_undo: the position in `Savepoints._undos` of the first change of this call.
         max_cost: the limit for `objects.cost`.
-        is_complete: False if the limit has prevented saving an object.
+        problem: says why a rollback is not exact, or is "".
     """
 
-    __slots__ = ("attributes", "first_undo", "is_complete", "max_cost", "objects")
+    __slots__ = ("attributes", "first_undo", "max_cost", "objects", "problem")
 
     def __init__(self, attributes: dict[str, Any], first_undo: int) -> None:
         self.attributes = attributes
         self.first_undo = first_undo
         self.objects = SavedObjects()
         self.max_cost = FREE_OBJECTS
-        self.is_complete = True
+        self.problem = ""
 
 
 class Savepoints:
@@ -116,6 +121,7 @@ class Savepoints:
         self._undos: list[Callable[[], object]] = []
         #: The rest of `MAX_SAVED_OBJECTS`.
         self._budget = MAX_SAVED_OBJECTS
+        self._loops = LoopSearch()
 
     def call(
         self, function: Callable[..., object], args: tuple[object, ...], kwargs: dict[str, object]
@@ -133,7 +139,7 @@ class Savepoints:
             self._problem = self._problem or _NOT_IN_TRY
             if savepoint is not None:
                 self._roll_back(savepoint, error)
-                self._problem = earlier_problem if savepoint.is_complete else _TOO_LARGE
+                self._problem = savepoint.problem or earlier_problem
             raise
         finally:
             while len(self._open) > depth:
@@ -221,12 +227,15 @@ class Savepoints:
         savepoint = self._open[-1]
         objects = savepoint.objects
         if not objects.save(values, savepoint.max_cost + self._budget):
-            # The outer commands can no longer undo the changes of this one, either.
-            for each in self._open:
-                each.is_complete = False
+            self._give_up(_TOO_LARGE)
         if objects.cost > savepoint.max_cost:
             self._budget = max(0, self._budget - (objects.cost - savepoint.max_cost))
             savepoint.max_cost = objects.cost
+
+    def _give_up(self, problem: str) -> None:
+        """Note that the running command cannot be undone, so the commands around it cannot."""
+        for savepoint in self._open:
+            savepoint.problem = savepoint.problem or problem
 
     def _roll_back(self, savepoint: _Savepoint, error: BaseException) -> None:
         while len(self._undos) > savepoint.first_undo:
@@ -234,6 +243,8 @@ class Savepoints:
             self._undos[-1]()
             self._undos.pop()
         self._restore_objects(savepoint.objects, error)
+        if savepoint.objects.disturbs_loop(self._loops):
+            self._give_up(_IN_LOOP)
         attributes = vars(self._state)
         attributes.clear()
         attributes.update(savepoint.attributes)

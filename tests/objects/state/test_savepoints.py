@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import copy
+import gc
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import cached_property
+from itertools import islice
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -306,6 +308,67 @@ def test_a_loop_over_a_dict_continues_after_an_undone_deletion(store: Store, len
         return seen
 
     assert store.call(outer) == [*range(length)]
+
+
+@pytest.mark.parametrize("view", [iter, reversed, dict.values, dict.items])
+@pytest.mark.parametrize(
+    "code", ["s.prices.update(dict.fromkeys(range(9, 99)))", "s.prices.pop(3)"]
+)
+def test_a_command_fails_if_a_rollback_moves_the_keys_under_a_loop(
+    store: Store, view: Any, code: str
+) -> None:
+    def outer(shop: Shop) -> None:
+        for has_loop in (False, True):
+            shop.prices = dict.fromkeys(range(5), 1)
+            del shop.prices[0]
+            for _ in view(shop.prices) if has_loop else range(1):
+                shop.fail(code)
+
+    with pytest.raises(CommandFailed, match=r"during a loop over it.*for key in list"):
+        store.call(outer)
+
+
+def loop_over(shop: Shop, members: set[int], code: str) -> list[int]:
+    seen = []
+    for member in islice(members, 20):
+        shop.fail(code, members)
+        seen.append(member)
+    return seen
+
+
+@pytest.mark.parametrize("code", ["v.add(5)", "v.update(range(200))", "v.clear()", "v.pop()"])
+def test_a_loop_over_a_set_continues_if_the_items_keep_their_order(store: Store, code: str) -> None:
+    assert store.call(lambda s: loop_over(s, {0, 1, 2}, code)) == [0, 1, 2]
+
+
+def test_a_command_fails_if_a_rollback_moves_the_items_of_a_set_under_a_loop(store: Store) -> None:
+    # In a larger hash table, 8 moves from the first position to the last one.
+    with pytest.raises(CommandFailed, match="during a loop over it"):
+        store.call(lambda s: loop_over(s, {8, 1, 2}, "v.update(range(200))"))
+
+
+def test_moved_keys_without_a_loop_need_few_searches(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    get_referrers = gc.get_referrers
+    searches = []
+
+    def search(*objects: object) -> list[Any]:
+        searches.append(len(objects))  # a mock would add references to the objects
+        return get_referrers(*objects)
+
+    monkeypatch.setattr(gc, "get_referrers", search)
+
+    def outer(shop: Shop) -> list[int]:
+        shop.prices = dict.fromkeys(range(50), 1)
+        for key in list(shop.prices)[:-3]:
+            with suppress(KeyError):
+                shop.inner("del s.prices[v]; s.fail('del s.prices[48]')", key)
+            shop.fail("v.remove(1)", {1, 2})
+        return [*shop.prices]
+
+    assert store.call(outer) == [47, 48, 49]
+    assert 0 < len(searches) < 20
 
 
 def test_a_running_scan_visits_the_restored_keys(store: Store) -> None:
