@@ -186,6 +186,7 @@ class MemberService:
             self._pipeline.close()
             await self._runner.close()
             await self._threads.background.end(timeout=_STOP_TIMEOUT)
+            self._raft.state_machine().cancel_warning_timers()
 
     def send_request(self, data: bytes, *, timeout: float | None) -> Awaitable[bytes]:
         """Send a request of this member's program to the leader, unless the class is another one.

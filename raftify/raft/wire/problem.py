@@ -51,6 +51,8 @@ class ProblemKind(StrEnum):
     SHAPE_OF_DICT = "shape of a dict"
     #: The field `Problem.name` is too large for one stored record.
     LARGE_FIELD = "large field"
+    #: The command, query or effect `Problem.name` has recently hung, or has ended its process.
+    FAILING_CODE = "failing code"
     #: The thread of a call that has exceeded its time limit still runs.
     THREAD = "thread"
     #: The member cannot execute commands. As the leader, it transfers its role.
@@ -101,6 +103,7 @@ KINDS_OF_STATE_MACHINES: Final = frozenset(
         ProblemKind.SHAPE,
         ProblemKind.SHAPE_OF_DICT,
         ProblemKind.LARGE_FIELD,
+        ProblemKind.FAILING_CODE,
         ProblemKind.THREAD,
         ProblemKind.COMMANDS,
         ProblemKind.CHILD_PROCESS,
@@ -129,8 +132,8 @@ class Problem:
         seconds: the time since the problem began; None if that is unknown. It is an age, because
             the clock of the reader can differ.
         name: tells problems of one kind apart. It is the name that a program has chosen, or the
-            name of a large field. In the status of a cluster, it can also be the ends of a link, as
-            in "1-3", or the address of a node that is not a member.
+            name of a field or a function. In the status of a cluster, it can also be the ends of a
+            link, as in "1-3", or the address of a node that is not a member.
         is_degradation: the comparison with other members has found the problem. For example, a
             degraded disk is much slower than the disks of other members, but may still work.
     """
