@@ -36,6 +36,10 @@ for d in opt var/lib etc; do mount --rbind $d /$d; done
 echo $pid
 exec "$@" >&2
 """
+# The lines of all logs together in the report of a failure. CI shows about 100 lines of a report.
+_LOG_LINES = 42
+# The maximum number of characters of such a line.
+_LOG_WIDTH = 220
 
 
 def wait_until(condition: Callable[[], object], what: str) -> None:
@@ -146,6 +150,20 @@ class Site:
         for machine in (*self.machines.values(), self.operator):
             if machine.process is not None:
                 machine.stop()
+
+    def log_tails(self) -> str:
+        """Return the last lines of the log of each machine that has one."""
+        paths = {name: machine.root / "log" for name, machine in self.machines.items()}
+        logs = {
+            name: path.read_text(errors="replace").splitlines()
+            for name, path in paths.items()
+            if path.exists() and path.stat().st_size
+        }
+        return "\n".join(
+            f"{name}: {line[:_LOG_WIDTH]}"
+            for name, lines in logs.items()
+            for line in lines[-(_LOG_LINES // len(logs)) :]
+        )
 
     def wait_for_writes(self) -> None:
         size = self.acknowledged.stat().st_size
