@@ -15,6 +15,9 @@ caught up and node 2 is inactive, one change promotes node 4 and removes node 2.
 receives messages from node 2 instead, two machines use one name, or the old disk has returned. The
 leader then removes node 4.
 
+The change that replaces a voter passes through a joint configuration, in which the earlier id still
+counts as a missing voter. So the new node is ready only after it (`NodeState.has_joined`).
+
 A node with `Config.learner` is not promoted. When it has caught up, the leader removes its earlier
 ids, and then clears `is_joining`. `MembershipService` checks and proposes all these changes.
 

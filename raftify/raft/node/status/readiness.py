@@ -22,6 +22,8 @@ waits up to 0.5 s for a missing confirmation; `read` does not wait.
 Invariants:
 
 - `alive` does not depend on other nodes, because a restart of this node cannot restore a majority.
+- A node that replaces an earlier id of its machine has not caught up before the voters have
+  stopped counting that id (`NodeState.has_joined`). So a rollout can then stop the next node.
 - This class requests no read index before the first `check` or `read`.
 - If the leader refuses the read with Overloaded, the commit index in its report is used, which no
   quorum has confirmed. Otherwise an overload would make all nodes unready.
@@ -84,8 +86,7 @@ class Readiness:
             self._context.background.add(self._task, "check the readiness")
         if reason := self._leader_problem():
             return Health("", reason, "the node needs a leader")
-        peer = state.membership.peers.get(state.node_id)
-        if peer is None or peer.is_joining:
+        if not state.has_joined():
             return Health("", "", "the node is joining or leaving the cluster")
         if not self._is_confirmed():
             return Health("", "", f"the node is behind the leader, at entry {state.applied}")
