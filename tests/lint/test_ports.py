@@ -16,7 +16,7 @@ def test_each_worker_has_its_own_range_below_the_ephemeral_ports() -> None:
     ranges = [ports.port_range(f"gw{number}") for number in range(10)]
     assert all(a.stop <= b.start for a, b in pairwise(ranges))
     assert ranges[-1].stop <= 32_768
-    assert ports.port_range("") == ranges[0]
+    assert ports.port_range("") == ranges[-1]
 
 
 def test_documented_ports_are_not_ephemeral() -> None:
