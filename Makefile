@@ -29,7 +29,7 @@ CACHED := PYTHONDONTWRITEBYTECODE=
 SHM = $(shell grep -s ' /dev/shm ' /proc/mounts | grep -qv noexec && df -Pk /dev/shm | awk 'NR == 2 && $$4 > 4e6 {print $$6}')
 IN_MEMORY = TMPDIR="$(or $(TMPDIR),$(SHM))"
 PYTEST := $(CACHED) $(BIN)/python -m pytest
-# With ARGS, one of two runs can select no test. pytest then exits with 5.
+# With ARGS, one of several runs can select no test. pytest then exits with 5.
 UNLESS_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
 MODULE := $(BIN)/python -m
 
@@ -53,9 +53,16 @@ test: $(DEV) ## run all but the longest tests; ARGS="-k membership" selects some
 test-fast: $(DEV) ## run the tests of all layers without sockets, processes, real time and fault runs; ARGS="tests/raft/node" selects some
 	$(IN_MEMORY) $(PYTEST) -n auto --maxprocesses 8 --dist loadfile -m "not long and not real and not randomized" $(ARGS)
 
-test-long: $(DEV) ## run the tests that `make test` omits
-	$(PYTEST) -n 2 --dist loadfile -m "long and not alone" $(ARGS) $(UNLESS_EMPTY)
-	$(PYTEST) -m alone $(ARGS) $(UNLESS_EMPTY)
+# Each long test is in one of these parts. The simulated tests need only processor time, so .ci/run can give
+# them a low priority.
+SIMULATED := (randomized and not real)
+LONG_simulated = -n $(WORKERS) --dist loadfile -m "long and not alone and $(SIMULATED)"
+LONG_other = -n $(WORKERS) --dist loadfile -m "long and not alone and not $(SIMULATED)"
+LONG_alone = -m alone
+
+test-long: WORKERS = 2
+test-long: $(DEV) ## run the tests that `make test` omits; WHAT=simulated, other or alone selects a part
+	$(foreach what,$(call choose,WHAT,simulated other alone,simulated other alone),($(PYTEST) $(LONG_$(what)) $(ARGS) $(UNLESS_EMPTY)) &&) true
 
 test-external: $(DEV) $(if $(filter operations,$(WHAT)),,build/patroni/bin/patroni) ## run the tests that need other programs; WHAT=etcd_clients or operations selects some
 	$(PYTEST) $(addprefix tests/external/,$(call choose,WHAT,etcd_clients operations,etcd_clients operations)) --timeout 600 $(ARGS)

@@ -18,7 +18,7 @@ from raftify.coordination.store.watches import WatchHub
 from tests.coordination.fault_run import RECOVERY_RULE, FaultRun, run_seed
 from tests.support.coordination import ServiceMembers, simulated_service
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.randomized, pytest.mark.long, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("seed", range(3))

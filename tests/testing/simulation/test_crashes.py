@@ -13,6 +13,7 @@ from tests.testing.simulation.crash_sweep import at_await, in_write, sweep
 
 @pytest.mark.parametrize("power_lost", [True, False], ids=["power lost", "kill -9"])
 @pytest.mark.parametrize(("leads", "least"), [(True, 60), (False, 25)], ids=["leader", "follower"])
+@pytest.mark.randomized
 @pytest.mark.long
 def test_a_crash_at_any_await_loses_no_acknowledged_entry(
     *, leads: bool, least: int, power_lost: bool
