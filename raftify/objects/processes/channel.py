@@ -7,6 +7,7 @@ The other processes use `frame` and `receive` with a blocking socket.
 from __future__ import annotations
 
 import asyncio
+import math
 import select
 import socket
 from typing import Final
@@ -25,9 +26,16 @@ def frame(message: object) -> bytes:
     return len(data).to_bytes(_LENGTH_BYTES) + data
 
 
-def receive(end: socket.socket) -> bytearray:
-    """Wait for the next message. Raise EOFError or OSError if the socket is closed."""
-    return _read(end, int.from_bytes(_read(end, _LENGTH_BYTES)))
+def receive(end: socket.socket, max_bytes: float = math.inf) -> bytearray:
+    """Wait for the next message.
+
+    Raises:
+        EOFError, OSError: the socket is closed, or the message has more than `max_bytes`.
+    """
+    size = int.from_bytes(_read(end, _LENGTH_BYTES))
+    if size > max_bytes:
+        raise OSError(f"a message has {size:,} bytes")
+    return _read(end, size)
 
 
 def _read(end: socket.socket, size: int) -> bytearray:

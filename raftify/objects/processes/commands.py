@@ -65,8 +65,6 @@ _MAX_DELAY: Final = 5.0
 #: A job takes no further request after its requests have exceeded these bytes. The child may
 #: execute only the first request, and the others would be copied to it again for each batch.
 _JOB_BYTES: Final = 256 << 10
-#: The number of lines of a child's stack that are logged.
-_STACK_LINES: Final = 14
 #: An idle child closes the store after these seconds, so that a replaced file frees its space.
 _IDLE_SECONDS: Final = 2.0
 
@@ -119,6 +117,8 @@ class ChildRunner:
         #: The current child. While it is None, a job waits for the next child.
         self._child: Child | None = None
         self._job: _Job | None = None
+        #: The problem for which `abandon` has ended the last child.
+        self._timeout = ""
         self._delay = 0.0
         self._task = asyncio.create_task(self._supervise(), name="raftify-child")
         threads.background.add(self._task, "run the child process for commands")
@@ -148,7 +148,7 @@ class ChildRunner:
         if self._thread is not None:
             self._thread.abandon(problem)
         elif self._child is not None:
-            self._logger.error("%s", problem)
+            self._timeout = problem
             self._child.channel.close()
             self._child = None
             self._job = None
@@ -224,7 +224,7 @@ class ChildRunner:
         ending = await child.end()
         if is_lost:
             cause = ending.cause
-            self._logger.error("the child process for commands has ended with %s", cause)
+            ending.log("the commands")
             position = child.position
             if 0 <= position < len(requests) and not requests[position].failure:
                 requests[position].failure = (
@@ -233,8 +233,8 @@ class ChildRunner:
                 )
                 self._delay = 0.0
             self._cancel_job()
-        for line in [line for line in ending.stack.splitlines() if line][:_STACK_LINES]:
-            self._logger.error("  %s", line)
+        else:
+            ending.log(self._timeout, timeout=self._timeout)
         with suppress(StorageError):  # the store is closed, or is being replaced
             self._replica.clear_dead_readers()
 

@@ -10,11 +10,12 @@ program.
 returns a `Child`. If the template has ended, it first starts a new one. The messages are::
 
     member -> template    `Launch`; the answer is "" or the reason why the class is unusable
-                          a `ChildKind` with three descriptors: fork a child
+                          a `ChildKind` with four descriptors: fork a child
 
 The first descriptor is the *channel*, a socket between the member and the child. The second is the
 *control socket* of this child, between the member and the template. The third is a file that all
-three processes share. It has the position of the child's running request, followed by its stack::
+three processes share. It has the position of the child's running request, followed by its stack.
+The fourth is the socket for the child's log records (`logs.py`). The control socket carries::
 
     template -> member    `Forked` after the fork, and `Ending` after the end of the child
     member -> template    any message, or the end of the socket: kill the child
@@ -33,7 +34,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import logging
 import mmap
 import os
 import signal
@@ -50,10 +50,12 @@ from msgspec import Struct, msgpack
 from raftify.concurrency.subprocesses import ClassReference
 from raftify.concurrency.tasks import run_shielded
 from raftify.errors import ConfigError
-from raftify.errors.logs import logs_json
+from raftify.errors.failures import log_stack
+from raftify.errors.tracebacks import parse_stack
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.code import ClassCode
+from raftify.objects.processes.logs import ChildLogs
 from raftify.objects.state.globals import settings_of
 from raftify.objects.store.replica import Replica
 from raftify.raft.config.protection import SECRET_VARIABLES
@@ -83,7 +85,7 @@ class ChildKind(Enum):
 
 
 class Launch(Struct):
-    """The first message to the template: which class it imports, and how it logs.
+    """The first message to the template: which class it imports.
 
     Attributes:
         digests: the result of `digests_of` in the member.
@@ -94,8 +96,6 @@ class Launch(Struct):
     reference: ClassReference
     digests: dict[str, bytes]
     records: bytes
-    log_level: int = logging.WARNING
-    logs_json: bool = False
     settings: dict[str, bytes] = {}
 
 
@@ -118,6 +118,23 @@ class Ending(Struct):
         with suppress(ValueError):
             return f"the signal {signal.Signals(-self.code).name}"
         return f"the exit code {self.code}"
+
+    def log(self, label: str, *, timeout: str = "") -> str:
+        """Log one error with the stack. Its repetitions are limited (`errors/failures.py`).
+
+        Args:
+            label: names the function that was running, such as "Shop.buy" or "the effect charge".
+            timeout: the message if the member has killed the child after a time limit.
+
+        Returns:
+            The place in the user's code, such as "shop.py:12", or "".
+        """
+        error: OSError = TimeoutError(timeout)
+        if not timeout:
+            error = ChildProcessError(f"the process of {label} has ended with {self.cause}")
+            if self.stack.startswith("Traceback"):  # an exception outside of the user's code
+                error.add_note(self.stack.splitlines()[-1])
+        return log_stack(label, error, parse_stack(self.stack))
 
 
 class Child:
@@ -169,10 +186,10 @@ class Template:
         assert replica.path is not None
         self._code = code
         records = os.fsencode(replica.path)
-        level = logging.getLogger().level
         # A module can create its `Node` before `main` assigns the settings, so read them only now.
         settings = settings_of(code.definition)
-        self._launch = Launch(code.reference, code.digests, records, level, logs_json(), settings)
+        self._launch = Launch(code.reference, code.digests, records, settings)
+        self._logs = ChildLogs()
         self._process: subprocess.Popen[bytes] | None = None
         #: The socket to the template. The single bytes and the descriptors are sent on it directly.
         self._socket: socket.socket | None = None
@@ -240,6 +257,7 @@ class Template:
                 shared = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
                 shared[0] = IDLE
                 theirs = [their_channel.fileno(), their_control.fileno(), file.fileno()]
+                theirs.append(descriptors.enter_context(self._logs.connect()).fileno())
                 socket.send_fds(self._socket, [kind.value], theirs)
                 control = await Channel.open(our_control)
                 on_error.callback(control.close)
@@ -266,6 +284,7 @@ class Template:
                 process.kill()
                 await _wait_for_exit(process)
             self._process = None
+        await self._logs.close()
 
 
 def _shared_file() -> BinaryIO:

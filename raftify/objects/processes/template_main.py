@@ -46,10 +46,10 @@ from typing import Final, NoReturn
 from msgspec import msgpack
 
 from raftify.concurrency.event_loop import tune_interpreter
-from raftify.errors.logs import configure_logs
 from raftify.objects.processes.channel import frame, receive
 from raftify.objects.processes.code import load_same_class
 from raftify.objects.processes.commands import serve_commands
+from raftify.objects.processes.logs import forward_logs, mute_logs
 from raftify.objects.processes.template import (
     POSITION_BYTES,
     STOP_SIGNALS,
@@ -81,6 +81,7 @@ _PROGRAMS: Final[dict[ChildKind, Callable[[Definition, Path, socket.socket, memo
 def main(descriptor: int) -> NoReturn:
     """Run the template, until the member closes the socket `descriptor`."""
     Template.is_this_process = True
+    mute_logs()
     _end_with_parent()
     member = socket.socket(fileno=descriptor)
     member.set_inheritable(False)
@@ -91,7 +92,6 @@ def main(descriptor: int) -> NoReturn:
         except BaseException as error:  # noqa: BLE001 - a script can also call `sys.exit`
             member.sendall(frame(f"{type(error).__name__}: {error}"))
         else:
-            configure_logs(launch.log_level, as_json=launch.logs_json)
             reseeders = find_reseeders()
             _prepare_forks()
             children = _Children(member, definition, Path(os.fsdecode(launch.records)), reseeders)
@@ -170,7 +170,7 @@ class _Children:
                 for pid, child in list(self._children.items()):
                     self._check(pid, child, must_end=child.control.fileno() in readable)
                 if self._member.fileno() in readable:
-                    kind, descriptors, _, _ = socket.recv_fds(self._member, 1, 3)
+                    kind, descriptors, _, _ = socket.recv_fds(self._member, 1, 4)
                     if not kind:
                         return
                     self._fork(ChildKind(kind), *descriptors)
@@ -212,7 +212,7 @@ class _Children:
             os.kill(pid, signal.SIGKILL)
             child.kill_at = math.inf
 
-    def _fork(self, kind: ChildKind, channel: int, control: int, file: int) -> None:
+    def _fork(self, kind: ChildKind, channel: int, control: int, file: int, logs: int) -> None:
         child = _Child(socket.socket(fileno=channel), socket.socket(fileno=control), file)
         template = os.getpid()
         try:
@@ -220,13 +220,15 @@ class _Children:
         except OSError as error:
             child.answer(Forked(errno=error.errno or errno.EAGAIN))
             child.close()
+            os.close(logs)
             return
         if pid == 0:
-            self._run_child(kind, child, template)
+            self._run_child(kind, child, template, logs)
+        os.close(logs)
         self._children[pid] = child
         child.answer(Forked(pid))
 
-    def _run_child(self, kind: ChildKind, child: _Child, template: int) -> NoReturn:
+    def _run_child(self, kind: ChildKind, child: _Child, template: int, logs: int) -> NoReturn:
         """Run the program of a new child. This is called in the child."""
         try:
             os.lseek(child.file, POSITION_BYTES, os.SEEK_SET)
@@ -235,6 +237,7 @@ class _Children:
             # If the template has ended before `_end_with_parent`, no signal would end this child.
             if os.getppid() == template:
                 _limit_memory()
+                forward_logs(socket.socket(fileno=logs))
                 for reseed in self._reseeders:
                     reseed()
                 # Write the stack after a crash and after SIGUSR2. These handlers need no GIL, so

@@ -1,0 +1,163 @@
+"""Logs the failures of the user's code: one error with its stack for each distinct failure.
+
+A bug can fail thousands of calls in a second. A record for each would fill the log and the quota of
+an error tracker. But a second bug must not stay hidden behind the first one. So two failures count
+as equal only if they have the same function, exception class and line of the user's code. An equal
+failure is logged once a minute, and that record has the number of the omitted ones.
+
+For example, `Shop.buy` raises KeyError at line 12 for 500 calls, and once at line 20. The log gets
+two records. If line 12 fails again after a minute, its record says that 499 were not logged.
+
+`log_failure` is for an exception, and `log_stack` for code that hangs or has crashed. A child
+process passes its failures on to the member (`objects/processes/logs.py`), so the limit also holds
+when children are replaced.
+
+Invariants:
+
+- The frames of a record have no variables. They would show the stored data and the arguments of
+  callers to an error tracker, and a child process could not provide them.
+- The counts need a limited amount of memory. The least recent failure is forgotten first.
+- All threads can call these functions.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import PurePath
+from typing import Final, NamedTuple
+
+from raftify.errors.text import short_line
+from raftify.errors.tracebacks import (
+    Frame,
+    build_traceback,
+    from_user_code,
+    linked_errors,
+    safe_text,
+    stack_of,
+    user_frame,
+)
+
+#: Seconds between two records of an equal failure.
+_INTERVAL: Final = 60.0
+#: The number of distinct failures that are counted.
+_MAX_FAILURES: Final = 1024
+_LOGGER: Final = logging.getLogger("raftify")
+
+
+class Failure(NamedTuple):
+    """Identifies a failure.
+
+    Attributes:
+        label: names the function, such as "Shop.buy".
+        kind: the name of the exception's class.
+        place: the innermost frame of the user's code, if the stack has one.
+    """
+
+    label: str
+    kind: str
+    place: Frame | None
+
+
+@dataclass(slots=True)
+class _Count:
+    """The occurrences of a failure since its last record, and the earliest time of the next one."""
+
+    next_time: float
+    count: int = 0
+
+
+class FailureLog:
+    """Limits the records of equal failures.
+
+    Args:
+        write: gets a failure, its message, its exception, and the number of its occurrences since
+            its last record, including this one.
+        interval: seconds between two records of an equal failure.
+    """
+
+    def __init__(
+        self,
+        write: Callable[[Failure, str, BaseException, int], None],
+        interval: float = _INTERVAL,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._write = write
+        self._interval = interval
+        self._clock = clock
+        self._counts: dict[Failure, _Count] = {}
+        self._lock = threading.Lock()
+
+    def add(self, failure: Failure, message: str, error: BaseException, count: int = 1) -> None:
+        """Count `count` occurrences of `failure`, and write a record if one is due."""
+        now = self._clock()
+        with self._lock:
+            entry = self._counts.pop(failure, None) or _Count(now)
+            self._counts[failure] = entry
+            if len(self._counts) > _MAX_FAILURES:
+                del self._counts[next(iter(self._counts))]
+            entry.count += count
+            if now < entry.next_time:
+                return
+            self._counts[failure] = _Count(now + self._interval)
+        self._write(failure, message, error, entry.count)
+
+
+def write_record(failure: Failure, message: str, error: BaseException, count: int) -> None:
+    """Log one error. Its file, line and function are those of the user's code."""
+    if not _LOGGER.isEnabledFor(logging.ERROR):
+        return
+    message = short_line(message)
+    if count > 1:
+        message += f" ({count - 1} repetitions were not logged)"
+    file, line, function, _ = failure.place or Frame(__file__, 0, failure.label)
+    # The exception is lent to the handlers with frames that have no variables. It then gets its own
+    # frames back, because the test tools show them.
+    originals = [(each, each.__traceback__) for each in linked_errors(error)]
+    try:
+        for each, _ in originals:
+            each.with_traceback(build_traceback(from_user_code(stack_of(each))))
+        exc_info = (type(error), error, error.__traceback__)
+        _LOGGER.handle(
+            _LOGGER.makeRecord(
+                _LOGGER.name, logging.ERROR, file, line, message, (), exc_info, function
+            )
+        )
+    finally:
+        for each, original in originals:
+            each.with_traceback(original)
+
+
+class Failures:
+    """Holds the `FailureLog` of this process. A child process replaces it."""
+
+    log = FailureLog(write_record)
+
+
+def log_failure(label: str, error: BaseException, message: str = "") -> str:
+    """Log an exception of the user's code, unless an equal one was logged recently.
+
+    Args:
+        label: names the function, such as "Shop.buy" or "the effect charge".
+        message: replaces the default, which has the label and the exception.
+
+    Returns:
+        The place in the user's code, such as "shop.py:12", or "" if the stack has none.
+    """
+    kind = type(error).__qualname__
+    place = user_frame(stack_of(error))
+    message = message or f"{label} raised {kind}: {safe_text(error)}".removesuffix(": ")
+    Failures.log.add(Failure(label, kind, place), message, error)
+    return f"{PurePath(safe_text(place.file)).name}:{place.line}" if place else ""
+
+
+def log_stack(label: str, error: BaseException, stack: list[Frame]) -> str:
+    """Like `log_failure`, for code that hangs or has crashed at `stack`.
+
+    Args:
+        error: a new exception that describes the problem. Its text is the message of the record.
+    """
+    return log_failure(label, error.with_traceback(build_traceback(stack)), str(error))

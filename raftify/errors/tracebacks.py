@@ -1,0 +1,277 @@
+"""Exceptions and stacks as plain data, and their way back to real exceptions and tracebacks.
+
+Log handlers and error trackers need an exception object with a traceback. But the exception of a
+child process is in another process, and a crash has only the text that `faulthandler` writes. With
+`pickle`, the member would run code that the child selects. So the child sends an `ErrorCopy`, which
+has only texts and numbers, and the member builds an exception from it.
+
+For example, a child raises `shop.SoldOut("tea")` at line 12 of `shop.py`. The member creates a new
+class with the module "shop" and the name "SoldOut", whose base is the closest built-in class. The
+traceback has an empty frame with that file and line, so a handler finds the source.
+
+Invariants:
+
+- `rebuild` imports nothing, and calls only built-in classes.
+- A rebuilt frame has no variables.
+- A copy has a limited number of exceptions, frames and characters.
+"""
+
+from __future__ import annotations
+
+import builtins
+import os
+import re
+import sys
+import sysconfig
+import traceback
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import lru_cache
+from itertools import dropwhile
+from pathlib import Path
+from types import FrameType, FunctionType, TracebackType
+from typing import Any, Final, NamedTuple
+
+#: A longer stack loses its middle. Sentry drops a stack with more than 100 frames completely.
+_MAX_FRAMES: Final = 80
+#: The limit for one exception together with its causes and the members of its groups.
+_MAX_ERRORS: Final = 32
+_MAX_NOTES: Final = 8
+_MAX_CHARACTERS: Final = 4000
+_RAFTIFY: Final = f"{Path(__file__).parent.parent}{os.sep}"
+_STANDARD_LIBRARY: Final = (f"{sysconfig.get_path('stdlib')}{os.sep}", "<")
+#: Finds the top-level package in the path of an installed file.
+_INSTALLED: Final = re.compile(r"[/\\](?:site|dist)-packages[/\\]([^/\\]+)")
+#: A frame in the output of `faulthandler`, or with the second comma, of the module `traceback`.
+_FRAME_LINE: Final = re.compile(r'^  File "(.*)", line (\d{1,9}),? in (.*)$', re.MULTILINE)
+#: `faulthandler` writes a character outside of ASCII in this way.
+_ESCAPE: Final = re.compile(r"\\(?:x[0-9a-f]{2}|u[0-9a-f]{4}|U000[0-9a-f]{5})")
+
+
+class Frame(NamedTuple):
+    """One call in a stack. A stack is a list of them, with the innermost call last."""
+
+    file: str
+    line: int
+    function: str
+    module: str = ""
+
+
+def frames_of(calls: Iterable[tuple[FrameType, int]]) -> list[Frame]:
+    """Return the stack for pairs of a frame and its line, as from `traceback.walk_tb`."""
+    frames = []
+    for frame, line in calls:
+        code = frame.f_code
+        module = str(frame.f_globals.get("__name__", ""))
+        frames.append(Frame(code.co_filename, line or 0, code.co_name, module))
+    return frames
+
+
+def stack_of(error: BaseException) -> list[Frame]:
+    """Return the frames of the traceback of `error`."""
+    return frames_of(traceback.walk_tb(error.__traceback__))
+
+
+def parse_stack(text: str) -> list[Frame]:
+    """Return the stack in the output of `faulthandler` or `traceback.format_exc`.
+
+    Of several threads, it selects the current one, unless only another one is in the user's code.
+    """
+    stacks = []
+    blocks = text.split("\n\n")
+    for block in sorted(blocks, key=lambda block: "Current thread" not in block):
+        frames = [
+            Frame(_unescape(file), int(line), _unescape(function))
+            for file, line, function in _FRAME_LINE.findall(block)
+        ]
+        if frames:
+            stacks.append(frames if "most recent call last" in block else frames[::-1])
+    return next(filter(user_frame, stacks), stacks[0] if stacks else [])
+
+
+def _unescape(text: str) -> str:
+    return _ESCAPE.sub(lambda found: chr(int(found[0][2:], 16)), text)
+
+
+def user_frame(stack: list[Frame]) -> Frame | None:
+    """Return the innermost frame of the user's code, which is not raftify and not a library.
+
+    The program itself can be installed among the libraries. If all frames are, the program is the
+    package of the outermost one.
+    """
+    candidates = [frame for frame in stack if not _is_framework(frame)]
+    packages = [_package_of(frame) for frame in candidates]
+    own = "" if "" in packages else next(iter(packages), "")
+    return next((frame for frame in reversed(candidates) if _package_of(frame) == own), None)
+
+
+def _package_of(frame: Frame) -> str:
+    """Return the installed package that has the file of `frame`, or ""."""
+    found = _INSTALLED.search(frame.file)
+    return found[1] if found else ""
+
+
+def _is_framework(frame: Frame) -> bool:
+    """Return True for a frame of raftify or of the standard library."""
+    if frame.file.startswith(_RAFTIFY):
+        return True
+    return frame.file.startswith(_STANDARD_LIBRARY) and not _package_of(frame)
+
+
+def from_user_code(stack: list[Frame]) -> list[Frame]:
+    """Return `stack` without the outer calls that lead to the user's code, if it has such code."""
+    return [*dropwhile(_is_framework, stack)] or stack
+
+
+def _shorten(stack: list[Frame]) -> list[Frame]:
+    half = _MAX_FRAMES // 2
+    return stack if len(stack) <= _MAX_FRAMES else stack[:half] + stack[-half:]
+
+
+def build_traceback(stack: list[Frame]) -> TracebackType | None:
+    """Return a real traceback with the files, lines and functions of `stack`."""
+    result = None
+    for file, line, function, module in reversed(_shorten(stack)):
+        code = _empty_generator.__code__.replace(
+            co_filename=file, co_name=function, co_qualname=function, co_firstlineno=max(line, 1)
+        )
+        # A generator has a frame before it runs. Sentry shows the source only with a `__name__`.
+        frame = FunctionType(code, {"__name__": module or _module_of(file)})().gi_frame
+        result = TracebackType(result, frame, -1, line)
+    return result
+
+
+def _empty_generator() -> Iterator[None]:
+    yield
+
+
+@lru_cache(maxsize=256)
+def _module_of(file: str) -> str:
+    """Return the name of the loaded module with this file, or else the name of the file."""
+    for name, module in list(sys.modules.items()):
+        # Use only plain modules and `vars`, because `getattr` would load a lazy module.
+        if type(module) is type(sys) and vars(module).get("__file__") == file:
+            return name
+    return Path(file).stem
+
+
+def safe_text(value: object, max_characters: int = _MAX_CHARACTERS) -> str:
+    """Return a limited `str(value)` that UTF-8 can encode, whatever `__str__` does."""
+    try:
+        text = str(value)
+    except Exception:  # noqa: BLE001 - the class can run any code
+        text = f"<str() of a {type(value).__name__} has failed>"
+    if len(text) > max_characters:
+        text = text[:max_characters] + "..."
+    return text.encode(errors="backslashreplace").decode()
+
+
+def linked_errors(error: BaseException) -> list[BaseException]:
+    """Return `error`, and then its causes and the members of its groups, each of them once."""
+    found = {id(error): error}
+    errors = [error]
+    for each in errors:
+        for linked in (each.__cause__, each.__context__, *_members_of(each)):
+            if linked is not None and id(linked) not in found:
+                found[id(linked)] = linked
+                errors.append(linked)
+    return errors
+
+
+def _members_of(error: BaseException) -> tuple[BaseException, ...]:
+    return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
+
+
+@dataclass(slots=True)
+class ErrorCopy:
+    """An exception as plain data.
+
+    Attributes:
+        module, name: those of its class.
+        base: the name of the closest built-in class.
+        text: its `str`, or the message of a group.
+        members: the exceptions of a group.
+    """
+
+    module: str
+    name: str
+    base: str
+    text: str
+    stack: list[Frame]
+    notes: list[str] = field(default_factory=list)
+    cause: ErrorCopy | None = None
+    context: ErrorCopy | None = None
+    members: list[ErrorCopy] = field(default_factory=list)
+
+    @classmethod
+    def of(cls, error: BaseException) -> ErrorCopy:
+        """Return a copy of `error`, with its causes and the members of its groups."""
+        return _copy(error, {id(error)})
+
+    def rebuild(self) -> BaseException:
+        """Return an exception that a log shows like the original one."""
+        error = self._create()
+        if self.notes:
+            error.__notes__ = self.notes
+        if self.cause is not None:
+            error.__cause__ = self.cause.rebuild()
+        if self.context is not None:
+            error.__context__ = self.context.rebuild()
+        return error.with_traceback(build_traceback(self.stack))
+
+    def _create(self) -> BaseException:
+        error: BaseException
+        if self.members:
+            group = BaseExceptionGroup(self.text, [member.rebuild() for member in self.members])
+            error = _stand_in(self.module, self.name, type(group))(self.text, group.exceptions)
+            return error
+        base: Any = vars(builtins).get(self.base)
+        is_exception = isinstance(base, type) and issubclass(base, BaseException)
+        # These classes show attributes that the copy does not have.
+        if not is_exception or issubclass(base, BaseExceptionGroup | SyntaxError):
+            base = Exception
+        elif issubclass(base, UnicodeError):
+            base = UnicodeError
+        error = _stand_in(self.module, self.name, base)(_Verbatim(self.text))
+        return error
+
+
+class _Verbatim(str):
+    """The text of an exception. KeyError shows the `repr` of its argument, which it is already."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return str(self)
+
+
+@lru_cache(maxsize=256)
+def _stand_in(module: str, name: str, base: type) -> Any:
+    """Return `base` if it has this name, or else an empty subclass with the name."""
+    if (module, name) == (base.__module__, base.__qualname__):
+        return base
+    return type(name.rpartition(".")[2], (base,), {"__module__": module, "__qualname__": name})
+
+
+def _copy(error: BaseException, seen: set[int]) -> ErrorCopy:
+    """Return a copy of `error`. `seen` has the ids of the copied exceptions, and ends a cycle."""
+
+    def copy_linked(linked: BaseException | None) -> ErrorCopy | None:
+        if linked is None or id(linked) in seen or len(seen) >= _MAX_ERRORS:
+            return None
+        seen.add(id(linked))
+        return _copy(linked, seen)
+
+    kind = type(error)
+    base = next(each for each in kind.__mro__ if vars(builtins).get(each.__name__) is each)
+    text = safe_text(error.message if isinstance(error, BaseExceptionGroup) else error)
+    stack = [frame._replace(file=safe_text(frame.file)) for frame in _shorten(stack_of(error))]
+    copy = ErrorCopy(str(kind.__module__), kind.__qualname__, base.__name__, text, stack)
+    with suppress(AttributeError, TypeError):
+        copy.notes = [safe_text(note) for note in error.__notes__[:_MAX_NOTES]]
+    copy.cause = copy_linked(error.__cause__)
+    if not error.__suppress_context__:
+        copy.context = copy_linked(error.__context__)
+    copy.members = [*filter(None, map(copy_linked, _members_of(error)))]
+    return copy
