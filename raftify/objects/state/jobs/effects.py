@@ -200,7 +200,8 @@ def effect(
             operator retries or drops it. But if `schedule(...).then(command)` has named a command
             that accepts an `EffectFailure`, that command gets the failure instead.
         timeout: seconds for one attempt. A coroutine is then cancelled, as at the end of the
-            leadership. A thread cannot be cancelled, and counts for `concurrency` until it ends.
+            leadership. A thread gets an exception, but only when it runs Python code again. It
+            counts for `concurrency` until it ends.
         concurrency: the number of calls of this effect that the leader runs at a time. A thread
             that still runs on a former leader does not count.
 
