@@ -10,6 +10,7 @@ import asyncio
 import math
 import select
 import socket
+from contextlib import suppress
 from typing import Final
 
 from msgspec import msgpack
@@ -24,6 +25,18 @@ def frame(message: object) -> bytes:
     """Return the encoded `message`, with its length in front."""
     data = msgpack.encode(message)
     return len(data).to_bytes(_LENGTH_BYTES) + data
+
+
+def blocking_socket(descriptor: int) -> socket.socket:
+    """Return a socket that waits without a limit, and that programs do not inherit.
+
+    After `socket.setdefaulttimeout` in the user's code, a socket would have that timeout, or would
+    arrive from the member in the non-blocking mode.
+    """
+    end = socket.socket(fileno=descriptor)
+    end.settimeout(None)
+    end.set_inheritable(False)
+    return end
 
 
 def receive(end: socket.socket, max_bytes: float = math.inf) -> bytearray:
@@ -57,14 +70,18 @@ def is_readable(end: socket.socket, timeout: float) -> bool:
 class Channel:
     """One end of a socket to another process, on the event loop."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, end: socket.socket, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        self._end = end
         self._reader = reader
         self._writer = writer
 
     @classmethod
     async def open(cls, end: socket.socket) -> Channel:
         """Return a channel with a duplicate of `end`. The caller still closes `end`."""
-        return cls(*await asyncio.open_unix_connection(sock=end.dup(), limit=MAX_ENTRY_BYTES))
+        end = end.dup()
+        return cls(end, *await asyncio.open_unix_connection(sock=end, limit=MAX_ENTRY_BYTES))
 
     def send(self, message: object) -> None:
         if not self._writer.is_closing():
@@ -74,6 +91,11 @@ class Channel:
         """Return the next message. Raise EOFError or OSError if the socket is closed."""
         read = self._reader.readexactly
         return await read(int.from_bytes(await read(_LENGTH_BYTES)))
+
+    def end_output(self) -> None:
+        """Let the other side read the end of the socket. This side can still receive."""
+        with suppress(OSError):
+            self._end.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
         self._writer.transport.abort()

@@ -9,7 +9,8 @@ requests. The child reads the member's LMDB file directly, and closes it after t
 A task keeps one child ready, also on a follower. When the child has ended, the task asks the
 template for a new one. The template is a process that has imported the user's class
 (`template.py`). If no child can be started, the task tries again with a growing delay. The
-status reports that, and the member avoids the leadership meanwhile.
+status reports that, and the member avoids the leadership meanwhile. After 5 s without a child,
+the jobs fail with CodeUnavailable.
 
 For example, a job has five requests, and the child crashes in the third. The position of the
 running request is in shared memory, so the runner sets the `failure` of only that request, and
@@ -22,8 +23,8 @@ Invariants:
 
 - There is at most one child, and it has at most one job.
 - The child never writes to the store, so its end loses only work that is not appended.
-- If the template has ended, and a new one cannot import the member's code, for example after a
-  deploy, a thread runs the commands from then on, and the status reports it.
+- The first job of a child is a reset, because it lacks the unapplied entries of the last child.
+- A request does not fail because its template has ended. It runs again.
 - If the child finds a damaged record, the runner reports it to the `Replica`, unless the file of
   the store was replaced during the job.
 """
@@ -31,13 +32,13 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import copy
 import gc
 import logging
 import socket
 import time
 from bisect import bisect
 from contextlib import closing, suppress
-from functools import partial
 from itertools import accumulate
 from pathlib import Path
 from typing import Final, NamedTuple, NoReturn
@@ -46,11 +47,11 @@ from msgspec import DecodeError, Struct, msgpack, structs
 
 from raftify.concurrency.files import limit_advice
 from raftify.concurrency.tasks import settle
-from raftify.errors import ConfigError, StorageCorrupted, StorageError
+from raftify.errors import CodeUnavailable, StorageCorrupted, StorageError
 from raftify.objects.leader.executor import IDLE, Batch, Executor, ExecutorJob
-from raftify.objects.leader.threads import ThreadRunner, Threads
+from raftify.objects.leader.threads import Threads
 from raftify.objects.processes.channel import frame, is_readable, receive
-from raftify.objects.processes.template import Child, ChildKind, Template
+from raftify.objects.processes.template import WAIT_SECONDS, Child, ChildKind, Template
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.directory import open_readers
 from raftify.objects.store.lmdb_file import LmdbRecords
@@ -104,16 +105,17 @@ class ChildRunner:
         self,
         template: Template,
         logger: logging.Logger,
-        definition: Definition,
+        _definition: Definition,
         replica: Replica,
         threads: Threads,
     ) -> None:
         self._template = template
         self._logger = logger
         self._replica = replica
-        self._create_thread = partial(ThreadRunner, definition, replica, threads)
-        #: Runs all jobs after the runner has found that no child can have the member's code.
-        self._thread: ThreadRunner | None = None
+        #: The error for jobs, after forks have failed for `WAIT_SECONDS`.
+        self._fork_error: CodeUnavailable | None = None
+        #: The current or the next child has had no job.
+        self._needs_reset = True
         #: The current child. While it is None, a job waits for the next child.
         self._child: Child | None = None
         self._job: _Job | None = None
@@ -124,20 +126,24 @@ class ChildRunner:
         threads.background.add(self._task, "run the child process for commands")
 
     def run(self, job: ExecutorJob) -> asyncio.Future[Batch]:
-        if self._thread is not None:
-            return self._thread.run(job)
+        future: asyncio.Future[Batch] = self._task.get_loop().create_future()
+        if self._child is None and (error := self._template.error() or self._fork_error):
+            future.set_exception(copy.copy(error))
+            return future
+        if self._needs_reset and not job.is_reset:
+            future.cancel()  # the pipeline waits for its entries, and then sends a reset
+            return future
+        self._needs_reset = False
         count = bisect([*accumulate(len(request.data) for request in job.requests)], _JOB_BYTES) + 1
         records = self._replica.records
         assert isinstance(records, LmdbRecords)
         job = structs.replace(job, requests=job.requests[:count], file=records.file_id)
-        self._job = _Job(job, self._task.get_loop().create_future(), records)
+        self._job = _Job(job, future, records)
         if self._child is not None:
             self._child.channel.send(job)
-        return self._job.future
+        return future
 
     def position(self) -> int:
-        if self._thread is not None:
-            return self._thread.position()
         return IDLE if self._child is None else self._child.position
 
     def _report(self, text: str) -> None:
@@ -145,9 +151,7 @@ class ChildRunner:
         self._replica.set_problem(Problem(ProblemKind.COMMANDS, text, name="child process"))
 
     def abandon(self, problem: str) -> None:
-        if self._thread is not None:
-            self._thread.abandon(problem)
-        elif self._child is not None:
+        if self._child is not None:
             self._timeout = problem
             self._child.channel.close()
             self._child = None
@@ -158,35 +162,46 @@ class ChildRunner:
         await settle(self._task)
         self._cancel_job()
         await self._template.close()
-        if self._thread is not None:
-            await self._thread.close()
 
     def _cancel_job(self) -> None:
         if self._job is not None:
             self._job.future.cancel()
             self._job = None
 
+    def _fail_job(self, error: CodeUnavailable) -> None:
+        if self._job is not None and not self._job.future.done():
+            self._job.future.set_exception(copy.copy(error))
+        self._job = None
+
     async def _supervise(self) -> None:
-        """Start one child after the other, until `close`, or until a thread must replace them."""
+        """Start one child after the other, until `close`."""
+        while True:
+            with closing(child := await self._fork()):
+                await self._end_child(child, is_lost=await self._serve(child))
+
+    async def _fork(self) -> Child:
+        """Return a new child. Repeat the attempt for as long as it fails."""
+        waited = 0.0
         while True:
             await asyncio.sleep(self._delay)
+            waited += self._delay
             self._delay = min(max(2 * self._delay, _MIN_DELAY), _MAX_DELAY)
             try:
                 child = await self._template.fork(ChildKind.COMMANDS)
+            except CodeUnavailable as error:
+                self._fail_job(error)
+                await self._template.wait_until_running()
+                self._delay = 0.0
             except OSError as error:
-                advice = limit_advice(error)
-                self._report(f"cannot start a child process for commands: {error}{advice}")
-            except ConfigError as error:
-                self._report("")
-                text = f"commands now run on a thread, because {error}"
-                self._replica.set_problem(Problem(ProblemKind.CHILD_PROCESS, text))
-                self._thread = self._create_thread()
-                self._cancel_job()
-                return
+                text = f"cannot start a child process for commands: {error}{limit_advice(error)}"
+                self._report(text)
+                if waited + self._delay > WAIT_SECONDS:
+                    self._fork_error = CodeUnavailable(f"this member {text}")
+                    self._fail_job(self._fork_error)
             else:
+                self._fork_error = None
                 self._report("")
-                with closing(child):
-                    await self._end_child(child, is_lost=await self._serve(child))
+                return child
 
     async def _serve(self, child: Child) -> bool:
         """Pass on the replies of a child. Return True if it has ended, False after `abandon`."""
@@ -199,6 +214,8 @@ class ChildRunner:
                     self._finish(_decode_reply(data))
             return self._child is child
         finally:
+            if self._child is child:
+                self._needs_reset = True
             self._child = None
 
     def _finish(self, reply: JobReply) -> None:
@@ -220,19 +237,22 @@ class ChildRunner:
             is_lost: the child has ended by itself. Its running request fails, and its job is
                 cancelled.
         """
-        requests = self._job.job.requests if self._job is not None else []
+        # A job that arrives during `end` is for the next child.
+        job = self._job
         ending = await child.end()
         if is_lost:
             cause = ending.cause
             ending.log("the commands")
             position = child.position
+            requests = [] if job is None or ending.is_orphan else job.job.requests
             if 0 <= position < len(requests) and not requests[position].failure:
                 requests[position].failure = (
                     f"the process of this command has ended with {cause}, so the command had no "
                     "effect. It may have crashed or taken all memory; see the leader's log"
                 )
                 self._delay = 0.0
-            self._cancel_job()
+            if job is self._job:
+                self._cancel_job()
         else:
             ending.log(self._timeout, timeout=self._timeout)
         with suppress(StorageError):  # the store is closed, or is being replaced

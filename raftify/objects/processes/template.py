@@ -7,10 +7,11 @@ once, and forks each child from that state in milliseconds (decision 38). `templ
 program.
 
 `Template.start` runs a new interpreter, and waits until it has imported the class. `Template.fork`
-returns a `Child`. If the template has ended, it first starts a new one. The messages are::
+returns a `Child`. The messages are::
 
     member -> template    `Launch`; the answer is "" or the reason why the class is unusable
                           a `ChildKind` with four descriptors: fork a child
+    template -> member    a heartbeat in each second
 
 The first descriptor is the *channel*, a socket between the member and the child. The second is the
 *control socket* of this child, between the member and the template. The third is a file that all
@@ -18,15 +19,21 @@ three processes share. It has the position of the child's running request, follo
 The fourth is the socket for the child's log records (`logs.py`). The control socket carries::
 
     template -> member    `Forked` after the fork, and `Ending` after the end of the child
-    member -> template    any message, or the end of the socket: kill the child
+    member -> template    the end of the socket: kill the child
 
 For example, a command exceeds its time limit, and the member calls `Child.end`. The template lets
 the child write its stack, kills it, and answers with the exit code and the stack.
 
+The template itself can be killed, or stop its heartbeats. A task then ends what is left of it, and
+starts a new one, with a growing delay if that fails. Meanwhile the status has a problem, so a
+leader transfers its role. `fork` waits for the new template for 5 s, and then raises
+CodeUnavailable. The member never runs the code itself, because one bug could then stop it.
+
 Invariants:
 
 - The files of the program are checked before and after the import (`code.py`).
-- One start of a template is in progress at a time. The children end with their template.
+- Only that task starts templates, so callers cannot cause more starts. There is at most one.
+- The children end with their template. `Ending.is_orphan` then says that they are not the cause.
 - The channel of a child is closed when the child has ended, also if its own children still run.
 - The environment of the template lacks the variables with the cluster's secret.
 """
@@ -34,6 +41,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import logging
 import mmap
 import os
 import signal
@@ -41,15 +49,18 @@ import socket
 import subprocess
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from enum import Enum
+from functools import partial
 from typing import BinaryIO, Final
 
 from msgspec import Struct, msgpack
 
+from raftify.concurrency.files import limit_advice
 from raftify.concurrency.subprocesses import ClassReference
-from raftify.concurrency.tasks import run_shielded
-from raftify.errors import ConfigError
+from raftify.concurrency.tasks import settle
+from raftify.errors import CodeUnavailable, ConfigError
 from raftify.errors.failures import log_stack
 from raftify.errors.tracebacks import parse_stack
 from raftify.objects.leader.executor import IDLE
@@ -59,23 +70,41 @@ from raftify.objects.processes.logs import ChildLogs
 from raftify.objects.state.globals import settings_of
 from raftify.objects.store.replica import Replica
 from raftify.raft.config.protection import SECRET_VARIABLES
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: A terminal or a service manager sends these signals to all processes of a program. The template
 #: and the children ignore them, because the member needs them until it has stopped.
 STOP_SIGNALS: Final = ("SIGINT", "SIGTERM", "SIGHUP")
 #: The bytes at the start of the shared file of a child, which hold its position.
 POSITION_BYTES: Final = 8
+#: Seconds between two heartbeats of the template.
+HEARTBEAT_SECONDS: Final = 1.0
+#: The template is killed after this many missing heartbeats. They are counted, because a clock
+#: would also count a pause of the whole machine.
+_MAX_MISSING_HEARTBEATS: Final = 5
+#: Seconds after the end of a template in which calls wait for a new one, or for a leader transfer.
+#: This is half of the default timeout, so the callers still get an error that names the cause.
+WAIT_SECONDS: Final = 5.0
+#: Seconds between two starts of a template. The delay doubles until a template has run for the
+#: longest delay.
+_MIN_DELAY: Final = 0.25
+_MAX_DELAY: Final = 30.0
 #: Seconds for the import of the class.
 _START_TIMEOUT: Final = 120.0
 #: Seconds for the template's answer after a fork, or after the request to kill a child.
 _ANSWER_TIMEOUT: Final = 10.0
 #: Seconds for the exit of the template, before it is killed.
 _STOP_TIMEOUT: Final = 1.0
+#: Seconds between two checks whether a process has exited.
+_POLL_SECONDS: Final = 0.005
+_CANNOT_RUN: Final = "this member cannot run commands, queries or effects"
 #: The program of the template. Its arguments are a descriptor, and the member's `sys.path`.
 _PROGRAM: Final = (
     "import sys; sys.path[:] = sys.argv[2:]; "
     "from raftify.objects.processes.template_main import main; main(int(sys.argv[1]))"
 )
+
+_logger: Final = logging.getLogger("raftify")
 
 
 class ChildKind(Enum):
@@ -111,10 +140,14 @@ class Ending(Struct):
 
     code: int
     stack: str = ""
+    #: The child has ended because its template has, so its code is not to blame.
+    is_orphan: bool = False
 
     @property
     def cause(self) -> str:
-        """The signal or the exit code, for a message."""
+        """The signal, the exit code or another cause. In a message, it follows "has ended with"."""
+        if self.is_orphan:
+            return "its template process"
         with suppress(ValueError):
             return f"the signal {signal.Signals(-self.code).name}"
         return f"the exit code {self.code}"
@@ -158,18 +191,22 @@ class Child:
     async def end(self) -> Ending:
         """Kill the child if it still runs, and wait for its end. A cancelled call kills it, too."""
         try:
-            self._control.send(None)
+            # A message would fail if the template has answered and closed its end already, and
+            # asyncio would then discard the answer.
+            self._control.end_output()
             async with asyncio.timeout(_ANSWER_TIMEOUT):
                 return msgpack.decode(await self._control.receive(), type=Ending)
-        except (EOFError, OSError):  # the template has ended, or does not answer
+        except TimeoutError:  # even SIGKILL does not end a process that waits for a broken disk
             return Ending(-signal.SIGKILL)
+        except (EOFError, OSError):
+            return Ending(-signal.SIGKILL, is_orphan=True)
         finally:
             self.close()
 
     def close(self) -> None:
         """Let the template kill the child, and do not wait for that."""
         # A fork of the program can have a copy of the socket, so closing is not sufficient.
-        self._control.send(None)
+        self._control.end_output()
         self._control.close()
         self.channel.close()
         # Keep only a copy, because the mapping has a descriptor.
@@ -185,6 +222,7 @@ class Template:
     def __init__(self, code: ClassCode, replica: Replica) -> None:
         assert replica.path is not None
         self._code = code
+        self._replica = replica
         records = os.fsencode(replica.path)
         # A module can create its `Node` before `main` assigns the settings, so read them only now.
         settings = settings_of(code.definition)
@@ -195,22 +233,33 @@ class Template:
         self._socket: socket.socket | None = None
         #: A duplicate of that socket, for the messages.
         self._channel: Channel | None = None
-        #: Is held during a fork, so that only one caller replaces a template that has ended.
-        self._lock = asyncio.Lock()
+        #: Replaces the template when it has ended.
+        self._task: asyncio.Task[None] | None = None
+        self._is_running = asyncio.Event()
+        #: Why no template runs, and the time of the event loop until which `fork` waits for one.
+        self._problem = "it has stopped"
+        self._wait_until = 0.0
+        #: The process ids of the children, with some that have ended.
+        self._pids: set[int] = set()
 
     async def start(self) -> None:
-        """Start the process, and wait until it has imported the class.
+        """Start the process, and wait until it has imported the class. Call `close` in any case.
 
         Raises:
             ConfigError: it cannot import the class, or has found other code.
             OSError: the system cannot start a process.
         """
+        await self._start_process()
+        self._task = asyncio.create_task(self._supervise(), name="raftify-template")
+
+    async def _start_process(self) -> None:
         if Template.is_this_process:
             raise ConfigError(
                 "its module starts a node when it is imported: move the class to its own module"
             )
         self._code.check_files()
         self._socket, other = socket.socketpair()
+        self._socket.setblocking(False)  # noqa: FBT003 - positional only
         with other:
             self._process = _spawn(other.fileno(), self._code.reference["path"])
         self._channel = await Channel.open(self._socket)
@@ -224,27 +273,97 @@ class Template:
             problem = "the process has ended during the import"
         if problem:
             name = self._code.reference["name"]
-            raise ConfigError(f"the child process for commands cannot import {name}: {problem}")
+            raise ConfigError(f"a child process cannot import {name}: {problem}")
         self._code.check_files()
+        self._is_running.set()
+
+    async def _supervise(self) -> None:
+        """Replace each template that has ended, until `close`."""
+        loop = asyncio.get_running_loop()
+        delay = 0.0
+        while True:
+            started_at = loop.time()
+            cause = await self._wait_for_loss()
+            self._is_running.clear()
+            self._wait_until = loop.time() + WAIT_SECONDS
+            _logger.error("the template process %s, so all child processes end", cause)
+            self._report(f"its template process {cause}. Wait until a new one has started")
+            if loop.time() - started_at > _MAX_DELAY:
+                delay = 0.0
+            while not self._is_running.is_set():
+                await self._end_process()
+                await asyncio.sleep(delay)
+                delay = min(max(2 * delay, _MIN_DELAY), _MAX_DELAY)
+                await self._try_to_start()
+
+    async def _wait_for_loss(self) -> str:
+        """Wait until the template ends or stops its heartbeats. Return which of them it was."""
+        assert self._process is not None
+        assert self._channel is not None
+        missing = 0
+        # A fork by the user's module can keep the socket open, so the process is checked, too.
+        while self._process.poll() is None:
+            try:
+                async with asyncio.timeout(HEARTBEAT_SECONDS):
+                    await self._channel.receive()
+                missing = 0
+            except TimeoutError:
+                missing += 1
+                if missing > _MAX_MISSING_HEARTBEATS:
+                    self._process.kill()
+                    return "did not answer"
+            except (EOFError, OSError):
+                break
+        return "has ended"
+
+    async def _try_to_start(self) -> None:
+        problem = "its template process has ended, and a new one cannot start"
+        try:
+            await self._start_process()
+        except ConfigError as error:
+            self._report(f"{problem}. Restart the member. The cause: {error}")
+        except OSError as error:
+            self._report(f"{problem}: {error}{limit_advice(error)}")
+        else:
+            self._report("")
+
+    def _report(self, problem: str) -> None:
+        """Show why no template runs. The member avoids the leadership until `problem` is empty."""
+        self._problem = problem
+        text = problem and f"{_CANNOT_RUN}: {problem}"
+        self._replica.set_problem(Problem(ProblemKind.COMMANDS, text, name="template"))
+
+    def error(self) -> CodeUnavailable | None:
+        """Return the error for calls, if there is no template and they should not wait for one."""
+        if self._is_running.is_set() or asyncio.get_running_loop().time() < self._wait_until:
+            return None
+        return CodeUnavailable(f"{_CANNOT_RUN}: {self._problem}")
+
+    async def wait_until_running(self) -> None:
+        await self._is_running.wait()
 
     async def fork(self, kind: ChildKind) -> Child:
-        """Start a child, and if necessary the template. The errors are those of `start`."""
-        async with self._lock:
+        """Start a child. If the template has just ended, wait for the next one.
+
+        Raises:
+            CodeUnavailable: there has been no template for `WAIT_SECONDS`.
+            OSError: the system cannot start a process, for example because of a limit.
+        """
+        while True:
+            while not self._is_running.is_set():
+                if error := self.error():
+                    raise error
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(self._wait_until):
+                        await self._is_running.wait()
+            process = self._process
+            assert process is not None
             try:
-                if self._process is None or self._process.poll() is not None:
-                    await self.close()
-                    await self._start_or_close()
                 return await self._fork(kind)
             except (EOFError, ConnectionError, TimeoutError):
-                await self.close()
-                raise OSError("the template process has ended, or does not answer") from None
-
-    async def _start_or_close(self) -> None:
-        try:
-            await self.start()
-        except BaseException:
-            await run_shielded(self.close())
-            raise
+                if not await _wait_for(partial(_has_exited, process)):
+                    raise OSError("the template process does not answer") from None
+                await asyncio.sleep(_POLL_SECONDS)  # `_supervise` notices the end
 
     async def _fork(self, kind: ChildKind) -> Child:
         assert self._socket is not None
@@ -261,6 +380,7 @@ class Template:
                 socket.send_fds(self._socket, [kind.value], theirs)
                 control = await Channel.open(our_control)
                 on_error.callback(control.close)
+                on_error.callback(control.end_output)
                 channel = await Channel.open(our_channel)
                 on_error.callback(channel.close)
             async with asyncio.timeout(_ANSWER_TIMEOUT):
@@ -268,10 +388,20 @@ class Template:
             if forked.errno:
                 raise OSError(forked.errno, os.strerror(forked.errno))
             on_error.pop_all()
+        self._pids = {forked.pid, *filter(_exists, self._pids)}
         return Child(forked.pid, channel, control, shared)
 
     async def close(self) -> None:
-        """End the template and its children."""
+        """End the template and its children. `fork` then raises CodeUnavailable."""
+        if self._task is not None:
+            await settle(self._task)
+        self._is_running.clear()
+        self._problem = "it has stopped"
+        self._wait_until = 0.0
+        await self._end_process()
+        await self._logs.close()
+
+    async def _end_process(self) -> None:
         if self._socket is not None:
             with self._socket, suppress(OSError):
                 # A fork of the program can have a copy of the socket, so closing is not sufficient.
@@ -280,11 +410,32 @@ class Template:
             self._channel.close()
         self._socket = self._channel = None
         if (process := self._process) is not None:
-            if not await _wait_for_exit(process):
+            if not await _wait_for(partial(_has_exited, process)):
                 process.kill()
-                await _wait_for_exit(process)
+                await _wait_for(partial(_has_exited, process))
             self._process = None
-        await self._logs.close()
+        await _wait_for(self._reap_orphans)
+
+    def _reap_orphans(self) -> bool:
+        """Remove the zombies of a killed template's children. Return False if some still run.
+
+        They belong to this process only if it is the first one of a container.
+        """
+        for pid in [*self._pids]:
+            try:
+                while os.waitpid(-pid, os.WNOHANG)[0]:
+                    pass
+            except ChildProcessError:
+                self._pids.remove(pid)
+        return not self._pids
+
+
+def _exists(group: int) -> bool:
+    """Return True if the process group still has a process or a zombie."""
+    with suppress(OSError):
+        os.killpg(group, 0)
+        return True
+    return False
 
 
 def _shared_file() -> BinaryIO:
@@ -311,14 +462,18 @@ def _spawn(descriptor: int, path: list[str]) -> subprocess.Popen[bytes]:
         signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
-async def _wait_for_exit(process: subprocess.Popen[bytes]) -> bool:
-    """Return True if the process exits within `_STOP_TIMEOUT`.
+async def _wait_for(has_ended: Callable[[], bool]) -> bool:
+    """Return True if the processes that `has_ended` checks end within `_STOP_TIMEOUT`.
 
     This polls instead of using a thread, because it can run in an exit handler, which cannot start
     a thread.
     """
     with suppress(TimeoutError):
         async with asyncio.timeout(_STOP_TIMEOUT):
-            while process.poll() is None:  # noqa: ASYNC110 - Popen has no event
-                await asyncio.sleep(0.005)
-    return process.returncode is not None
+            while not has_ended():  # noqa: ASYNC110 - a process has no event
+                await asyncio.sleep(_POLL_SECONDS)
+    return has_ended()
+
+
+def _has_exited(process: subprocess.Popen[bytes]) -> bool:
+    return process.poll() is not None

@@ -46,11 +46,12 @@ from typing import Final, NoReturn
 from msgspec import msgpack
 
 from raftify.concurrency.event_loop import tune_interpreter
-from raftify.objects.processes.channel import frame, receive
+from raftify.objects.processes.channel import blocking_socket, frame, receive
 from raftify.objects.processes.code import load_same_class
 from raftify.objects.processes.commands import serve_commands
 from raftify.objects.processes.logs import forward_logs, mute_logs
 from raftify.objects.processes.template import (
+    HEARTBEAT_SECONDS,
     POSITION_BYTES,
     STOP_SIGNALS,
     ChildKind,
@@ -83,8 +84,7 @@ def main(descriptor: int) -> NoReturn:
     Template.is_this_process = True
     mute_logs()
     _end_with_parent()
-    member = socket.socket(fileno=descriptor)
-    member.set_inheritable(False)
+    member = blocking_socket(descriptor)
     with suppress(EOFError, ConnectionError):
         launch = msgpack.decode(receive(member), type=Launch)
         try:
@@ -154,6 +154,8 @@ class _Children:
         self._reseeders = reseeders
         #: The children that have not ended, by their process ids.
         self._children: dict[int, _Child] = {}
+        #: The time of the monotonic clock for the next heartbeat.
+        self._heartbeat_at = 0.0
         # Each signal writes a byte to this pipe, so the end of a child ends the wait in `serve`.
         self._signal_input, self._signal_output = os.pipe()
         os.set_blocking(self._signal_output, False)
@@ -164,6 +166,7 @@ class _Children:
         """Follow the member's requests until it closes its socket. Then kill all children."""
         try:
             while True:
+                self._send_heartbeat()
                 readable = self._wait()
                 if self._signal_input in readable:
                     os.read(self._signal_input, 4096)
@@ -180,8 +183,14 @@ class _Children:
             for pid in self._children:
                 os.waitpid(pid, 0)
 
+    def _send_heartbeat(self) -> None:
+        if (now := time.monotonic()) >= self._heartbeat_at:
+            self._heartbeat_at = now + HEARTBEAT_SECONDS
+            with suppress(BlockingIOError):  # the member is paused, and has enough of them
+                self._member.send(frame(None), socket.MSG_DONTWAIT)
+
     def _wait(self) -> set[int]:
-        """Wait for an event, or for the time of a SIGKILL. Return the readable descriptors."""
+        """Wait for an event, or until something is due. Return the readable descriptors."""
         children = self._children.values()
         poll = select.poll()
         poll.register(self._member, select.POLLIN)
@@ -189,8 +198,8 @@ class _Children:
         for child in children:
             if not child.is_ending:
                 poll.register(child.control, select.POLLIN)
-        seconds = min((child.kill_at for child in children), default=math.inf) - time.monotonic()
-        milliseconds = None if seconds == math.inf else max(seconds, 0) * 1000
+        due = min([self._heartbeat_at, *(child.kill_at for child in children)])
+        milliseconds = max(due - time.monotonic(), 0) * 1000
         return {descriptor for descriptor, _ in poll.poll(milliseconds)}
 
     def _check(self, pid: int, child: _Child, *, must_end: bool) -> None:
@@ -213,7 +222,7 @@ class _Children:
             child.kill_at = math.inf
 
     def _fork(self, kind: ChildKind, channel: int, control: int, file: int, logs: int) -> None:
-        child = _Child(socket.socket(fileno=channel), socket.socket(fileno=control), file)
+        child = _Child(blocking_socket(channel), blocking_socket(control), file)
         template = os.getpid()
         try:
             pid = os.fork()
@@ -264,7 +273,6 @@ class _Children:
         for other in self._children.values():
             other.close()
         child.control.close()
-        child.channel.set_inheritable(False)
         os.set_inheritable(child.file, False)  # noqa: FBT003 - positional only
 
 

@@ -25,6 +25,7 @@ from typing import Final
 from raftify.concurrency.backoff import Backoff
 from raftify.concurrency.tasks import Deadline
 from raftify.errors import (
+    CodeUnavailable,
     NodeStopped,
     OutcomeUnknown,
     PeerRejected,
@@ -40,7 +41,14 @@ _AVOID_SECONDS: Final = 10.0
 #: In the first round, each wait for a silent member takes at most this part of the timeout.
 _SILENT_SHARE: Final = 0.125
 #: These errors concern one member, so another one may answer.
-_MEMBER_ERRORS: Final = (PeerUnreachable, PeerRejected, NodeStopped, OutcomeUnknown, ShapeMismatch)
+_MEMBER_ERRORS: Final = (
+    PeerUnreachable,
+    PeerRejected,
+    NodeStopped,
+    OutcomeUnknown,
+    ShapeMismatch,
+    CodeUnavailable,
+)
 
 
 class StaleReads:
@@ -94,7 +102,7 @@ class StaleReads:
     async def _check_round(self, errors: list[RaftifyError], started: float, wait: float) -> None:
         """Raise an error if the `errors` of all addresses show that another round is useless."""
         for error in errors:
-            if isinstance(error, ShapeMismatch):
+            if isinstance(error, ShapeMismatch | CodeUnavailable):
                 raise error
         if any(isinstance(error, PeerRejected) for error in errors):
             await self._endpoints.find_leader(wait)  # it follows a recovered cluster

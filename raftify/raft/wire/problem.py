@@ -57,8 +57,6 @@ class ProblemKind(StrEnum):
     THREAD = "thread"
     #: The member cannot execute commands. As the leader, it transfers its role.
     COMMANDS = "commands"
-    #: A thread runs the commands, because no child process can import the member's code.
-    CHILD_PROCESS = "child process"
     #: The wall clock of the leader is or was wrong, or has jumped.
     TIME_OF_COMMANDS = "time of commands"
     PAUSED_JOBS = "pause of jobs"
@@ -106,7 +104,6 @@ KINDS_OF_STATE_MACHINES: Final = frozenset(
         ProblemKind.FAILING_CODE,
         ProblemKind.THREAD,
         ProblemKind.COMMANDS,
-        ProblemKind.CHILD_PROCESS,
         ProblemKind.TIME_OF_COMMANDS,
         ProblemKind.PAUSED_JOBS,
         ProblemKind.LATE_JOBS,

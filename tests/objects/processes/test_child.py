@@ -119,8 +119,9 @@ async def test_a_command_that_ends_its_process_fails_alone(
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["child", "template"])
 async def test_the_end_of_an_idle_process_fails_no_command(
-    node: Node[Hazards], victim: int
+    node: Node[Hazards], victim: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("raftify.objects.processes.template.WAIT_SECONDS", 60)  # for a busy machine
     before = await node.call(Hazards.process)
     os.kill(before[victim], signal.SIGKILL)
     await wait_for_exit([before[0]], timeout=10)

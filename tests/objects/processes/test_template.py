@@ -13,6 +13,7 @@ import pytest
 
 from raftify import CommandFailed, ConfigError, State
 from raftify.concurrency.subprocesses import class_reference, load_class
+from raftify.errors import CodeUnavailable
 from raftify.objects.processes.code import digests_of, load_same_class
 from raftify.objects.state.definition import definition_of
 from tests.objects.processes import hazards
@@ -21,6 +22,7 @@ from tests.objects.processes.single import single
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc, program, read_until, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+from tests.support.simulation import until
 
 pytestmark = [pytest.mark.real, needs_proc]
 
@@ -31,6 +33,8 @@ async def test_commands_keep_the_members_code_after_a_deploy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (file := tmp_path / "deployed_hazards.py").write_text(SOURCE)
+    stat = file.stat()
+    monkeypatch.setattr("raftify.objects.processes.template.WAIT_SECONDS", 0.1)
     monkeypatch.syspath_prepend(tmp_path)
     kind = import_module(file.stem).Hazards
     monkeypatch.setitem(sys.modules, file.stem, sys.modules.pop(file.stem))
@@ -43,9 +47,18 @@ async def test_commands_keep_the_members_code_after_a_deploy(
         assert (child != os.getpid(), release) == (True, 1)
 
         os.kill(template, signal.SIGKILL)
-        await wait_for_exit([child], timeout=10)
-        assert await node.call(kind.process) == (os.getpid(), os.getppid(), 1)
         await node.raft.wait().until(lambda now: f"{file} has changed" in str(now.problems))
+        assert not node.raft.state_machine().can_lead
+        for _ in range(2):
+            with pytest.raises(CodeUnavailable, match=r"Restart the member.* has changed"):
+                await node.call(kind.process)
+
+        file.write_text(SOURCE)  # the deploy is rolled back
+        os.utime(file, ns=(stat.st_atime_ns, stat.st_mtime_ns))
+        await until(lambda: node.raft.state_machine().can_lead, 30)
+        child, _, release = await node.call(kind.process)
+        assert (child != os.getpid(), release) == (True, 1)
+        file.write_text("")
     with pytest.raises(ConfigError, match="has changed since this program began"):
         await node.__aenter__()
 
