@@ -58,6 +58,7 @@ from typing import Any, Final, ParamSpec, Protocol, Self, TypeAlias, TypeVar
 from raftify.concurrency.event_loop import monotonic
 from raftify.concurrency.greenlets import check_native_threads
 from raftify.errors import NodeStopped, Overloaded
+from raftify.errors.tracebacks import Frame, frames_of
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -65,8 +66,6 @@ T = TypeVar("T")
 _Call: TypeAlias = "tuple[asyncio.Future[Any], Callable[[], object], _GilShare | None]"
 #: The name of the threads that run a state machine. The blocking API refuses calls from them.
 MACHINE_THREAD: Final = "raftify-state-machine"
-#: The number of innermost frames that `interrupt` returns.
-_STACK_FRAMES: Final = 12
 #: While the thread takes or releases a lock, `interrupt` delays its exception. It tries again after
 #: these seconds, and gives up after this number of attempts.
 _INTERRUPT_DELAY: Final = 0.01
@@ -111,8 +110,8 @@ class SerialExecutor(Protocol):
 class InterruptibleExecutor(SerialExecutor, Protocol):
     """A SerialExecutor for code that may never end."""
 
-    def interrupt(self, error: type[BaseException]) -> list[str]:
-        """Refuse new calls, and raise `error` in the running call. Return its stack as lines.
+    def interrupt(self, error: type[BaseException]) -> list[Frame]:
+        """Refuse new calls, and raise `error` in the running call. Return its stack.
 
         The exception ends a loop in Python. It does not end a call of a C function, or the wait for
         a lock. Calls that are already queued normally still run. Cancel their futures to prevent
@@ -210,16 +209,18 @@ class ThreadWorker:
         await last
         self._thread.join()
 
-    def interrupt(self, error: type[BaseException]) -> list[str]:
+    def interrupt(self, error: type[BaseException]) -> list[Frame]:
         self._is_closed = True
         self._abandon_start()
         frame = self._frame()
-        # Get the stack first: this loads the source files that `_is_at_lock` needs. Reading a file
-        # releases the GIL, so the thread could reach a lock between that check and the exception.
-        stack = traceback.extract_stack(frame, _STACK_FRAMES) if frame is not None else []
+        stack = frames_of(traceback.walk_stack(frame))[::-1] if frame is not None else []
+        # First load the source files that `_is_at_lock` needs. Reading a file releases the GIL, so
+        # the thread could reach a lock between that check and the exception.
+        for found in stack:
+            linecache.getlines(found.file)
         self._raise(error, _INTERRUPT_ATTEMPTS)
         self._calls.put(None)
-        return [f"{found.filename}, line {found.lineno}, in {found.name}" for found in stack]
+        return stack
 
     def _frame(self) -> FrameType | None:
         """Return the innermost frame of the thread, or None if the thread does not run."""

@@ -16,6 +16,8 @@ Invariants:
 
 - The frames of a record have no variables. They would show the stored data and the arguments of
   callers to an error tracker, and a child process could not provide them.
+- A caller learns only the name of the file and the line. The directories and the stack of the
+  member stay in its log.
 - The counts need a limited amount of memory. The least recent failure is forgotten first.
 - All threads can call these functions.
 """
@@ -25,6 +27,7 @@ from __future__ import annotations
 import logging
 import threading
 import time
+import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import PurePath
@@ -45,6 +48,10 @@ from raftify.errors.tracebacks import (
 _INTERVAL: Final = 60.0
 #: The number of distinct failures that are counted.
 _MAX_FAILURES: Final = 1024
+#: The number of frames that tell apart the checks of raftify.
+_CHECK_FRAMES: Final = 3
+#: A text with a place is cut to these bytes, so that the place fits into the error of a job.
+_TEXT_BYTES: Final = 900
 _LOGGER: Final = logging.getLogger("raftify")
 
 
@@ -54,12 +61,13 @@ class Failure(NamedTuple):
     Attributes:
         label: names the function, such as "Shop.buy".
         kind: the name of the exception's class.
-        place: the innermost frame of the user's code, if the stack has one.
+        place: the innermost frame of the user's code. If a check of raftify has failed after the
+            function has returned, the innermost frames of that check.
     """
 
     label: str
     kind: str
-    place: Frame | None
+    place: tuple[Frame, ...]
 
 
 @dataclass(slots=True)
@@ -113,7 +121,7 @@ def write_record(failure: Failure, message: str, error: BaseException, count: in
     message = short_line(message)
     if count > 1:
         message += f" ({count - 1} repetitions were not logged)"
-    file, line, function, _ = failure.place or Frame(__file__, 0, failure.label)
+    file, line, function, _ = failure.place[-1] if failure.place else Frame("", 0, "")
     # The exception is lent to the handlers with frames that have no variables. It then gets its own
     # frames back, because the test tools show them.
     originals = [(each, each.__traceback__) for each in linked_errors(error)]
@@ -121,11 +129,14 @@ def write_record(failure: Failure, message: str, error: BaseException, count: in
         for each, _ in originals:
             each.with_traceback(build_traceback(from_user_code(stack_of(each))))
         exc_info = (type(error), error, error.__traceback__)
-        _LOGGER.handle(
-            _LOGGER.makeRecord(
-                _LOGGER.name, logging.ERROR, file, line, message, (), exc_info, function
-            )
+        name = _LOGGER.name
+        record = _LOGGER.makeRecord(
+            name, logging.ERROR, file, line, message, (), exc_info, function
         )
+        _LOGGER.handle(record)
+    except Exception:  # noqa: BLE001 - a filter can raise, and must not fail other calls
+        if logging.raiseExceptions:
+            traceback.print_exc()
     finally:
         for each, original in originals:
             each.with_traceback(original)
@@ -148,10 +159,12 @@ def log_failure(label: str, error: BaseException, message: str = "") -> str:
         The place in the user's code, such as "shop.py:12", or "" if the stack has none.
     """
     kind = type(error).__qualname__
-    place = user_frame(stack_of(error))
+    stack = stack_of(error)
+    frame = user_frame(stack)
+    place = (frame,) if frame else tuple(stack[-_CHECK_FRAMES:])
     message = message or f"{label} raised {kind}: {safe_text(error)}".removesuffix(": ")
     Failures.log.add(Failure(label, kind, place), message, error)
-    return f"{PurePath(safe_text(place.file)).name}:{place.line}" if place else ""
+    return _format_place(frame)
 
 
 def log_stack(label: str, error: BaseException, stack: list[Frame]) -> str:
@@ -161,3 +174,17 @@ def log_stack(label: str, error: BaseException, stack: list[Frame]) -> str:
         error: a new exception that describes the problem. Its text is the message of the record.
     """
     return log_failure(label, error.with_traceback(build_traceback(stack)), str(error))
+
+
+def place_of(error: BaseException) -> str:
+    """Return the place of `error` in the user's code, as `log_failure` does."""
+    return _format_place(user_frame(stack_of(error)))
+
+
+def _format_place(frame: Frame | None) -> str:
+    return f"{safe_text(PurePath(frame.file).name, 60)}:{frame.line}" if frame else ""
+
+
+def with_place(text: str, place: str) -> str:
+    """Return the message of an error for a caller or a job, with `place` unless it is empty."""
+    return f"{short_line(text, _TEXT_BYTES)} (at {place})" if place else text

@@ -40,7 +40,7 @@ _MAX_ERRORS: Final = 32
 _MAX_NOTES: Final = 8
 _MAX_CHARACTERS: Final = 4000
 _RAFTIFY: Final = f"{Path(__file__).parent.parent}{os.sep}"
-_STANDARD_LIBRARY: Final = (f"{sysconfig.get_path('stdlib')}{os.sep}", "<")
+_STANDARD_LIBRARY: Final = (f"{sysconfig.get_path('stdlib')}{os.sep}", "<frozen ")
 #: Finds the top-level package in the path of an installed file.
 _INSTALLED: Final = re.compile(r"[/\\](?:site|dist)-packages[/\\]([^/\\]+)")
 #: A frame in the output of `faulthandler`, or with the second comma, of the module `traceback`.
@@ -101,6 +101,8 @@ def user_frame(stack: list[Frame]) -> Frame | None:
     package of the outermost one.
     """
     candidates = [frame for frame in stack if not _is_framework(frame)]
+    # Generated code, such as the constructor of a dataclass, has a file name like "<string>".
+    candidates = [frame for frame in candidates if not frame.file.startswith("<")] or candidates
     packages = [_package_of(frame) for frame in candidates]
     own = "" if "" in packages else next(iter(packages), "")
     return next((frame for frame in reversed(candidates) if _package_of(frame) == own), None)

@@ -76,6 +76,11 @@ ANY_WORDING = {
 }
 #: The expressions that look for words in something else than an error or a problem.
 OTHER_TEXTS = {
+    # The output of Python's `faulthandler`, which is all that remains of a crashed process.
+    "raftify/errors/tracebacks.py: parse_stack": [
+        "'most recent call last' in block",
+        "'Current thread' not in block",
+    ],
     # The names of the cases of a benchmark.
     "benchmarks/coordination.py: watches": ["kind == 'many clients'", "kind != 'no watches'"],
     # The lines of a log, which are counted for a column of the output.

@@ -140,9 +140,7 @@ class MemberService:
         # A busy event loop pauses for a thread with `computes`. For the threads of effects, these
         # pauses would take time from the commands.
         create_thread = partial(environment.create_thread, _EFFECT_THREAD, computes=False)
-        effects = EffectRuns(
-            definition, create_thread, self._threads.background, logger, replica.warn
-        )
+        effects = EffectRuns(definition, create_thread, self._threads.background, replica.warn)
         reports = SurvivalReports(raft, self._threads.background, config.election_timeout)
         clocks = MemberClocks(raft, environment.clocks, config.election_timeout)
         self._pipeline = Pipeline(

@@ -35,6 +35,7 @@ from msgspec import structs
 
 from raftify.concurrency.wall_clock import is_unset
 from raftify.errors import RaftifyError
+from raftify.errors.failures import with_place
 from raftify.errors.text import short_line
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
@@ -158,26 +159,34 @@ class Attempts:
             # A sweep has skipped this job during its attempt, so the next claim needs another one.
             self.jobs.note_delay(job.time - job.delay_end)
 
-    def fail(self, job: JobRecord, error: str, *, is_unfinished: bool = False) -> None:
-        """End an attempt whose code has failed. Delay the job, unless this was its last attempt."""
+    def fail(
+        self, job: JobRecord, error: str, *, is_unfinished: bool = False, place: str = ""
+    ) -> None:
+        """End an attempt whose code has failed. Delay the job, unless this was its last attempt.
+
+        Args:
+            place: the file and the line at which an effect has failed.
+        """
         error = short_line(error)
         job = self.change(job, failures=job.failures + 1, unfinished=job.unfinished + is_unfinished)
         if has_used_attempts(job) or (is_unfinished and self.unfinished(job) >= MAX_UNFINISHED):
-            self.give_up(job, error, is_unfinished=is_unfinished)
+            self.give_up(job, error, is_unfinished=is_unfinished, place=place)
         else:
-            self.delay(job, error)
+            self.delay(job, with_place(error, place))
 
     def delay(self, job: JobRecord, error: str) -> None:
         retry_at = self.retry_at(job.attempts)
         self.change(job, state=JobState.DELAYED, retry_at=retry_at, error=error)
 
-    def give_up(self, job: JobRecord, error: str, *, is_unfinished: bool) -> None:
+    def give_up(self, job: JobRecord, error: str, *, is_unfinished: bool, place: str = "") -> None:
         """Turn a job into a dead letter after its last attempt.
 
         An effect whose `then` accepts an `EffectFailure` becomes a timer for that command instead.
         """
         method = self._definition.commands.get(job.command)
+        # The command can store this text or show it to a customer, so it has no place.
         failure = EffectFailure(error, job.key)
+        error = with_place(error, place)
         if job.effect and method is not None and method.accepts_first(failure):
             try:
                 call = method.with_first(job.call, failure)

@@ -33,7 +33,8 @@ from typing import Final, Protocol
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import InterruptibleExecutor
 from raftify.errors import RaftifyError
-from raftify.objects.leader.executor import Batch, Executor, ExecutorJob
+from raftify.errors.failures import log_stack, with_place
+from raftify.objects.leader.executor import Batch, Executor, ExecutorJob, Request
 from raftify.objects.state.context import Interrupted
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
@@ -60,16 +61,18 @@ class Threads:
         #: The abandoned threads that were still alive at their first check, with their problems.
         self._stuck: dict[InterruptibleExecutor, str] = {}
         self._raft = raft
-        self._logger = logger
 
-    def abandon(self, thread: InterruptibleExecutor, problem: str) -> None:
-        """Log `problem` with the stack of `thread`, interrupt it, and never use it again."""
-        self._logger.error("%s", problem)
-        for line in thread.interrupt(Interrupted):
-            self._logger.error("  at %s", line)
+    def abandon(self, thread: InterruptibleExecutor, problem: str) -> str:
+        """Log `problem` with the stack of `thread`, interrupt it, and never use it again.
+
+        Returns:
+            The place in the user's code, such as "shop.py:12", or "".
+        """
+        place = log_stack(problem, TimeoutError(problem), thread.interrupt(Interrupted))
         self.abandoned += 1
         task = asyncio.create_task(self._wait_for_end(thread, problem))
         self.background.add(task, "wait for an interrupted thread")
+        return place
 
     async def _wait_for_end(self, thread: InterruptibleExecutor, problem: str) -> None:
         """Report an abandoned thread for as long as it stays alive."""
@@ -106,8 +109,13 @@ class Runner(Protocol):
     def position(self) -> int:
         """Return `Executor.position`."""
 
-    def abandon(self, problem: str) -> None:
-        """End the running `ExecutorJob` and log `problem`. The next one gets a new executor."""
+    def abandon(self, problem: str, request: Request) -> None:
+        """End the running `ExecutorJob` and log `problem`. The next one gets a new executor.
+
+        Args:
+            request: the running one. Its `failure` gets the place in the user's code before the
+                next job runs.
+        """
 
     async def close(self) -> None:
         """End the executor, also in the middle of a job."""
@@ -132,8 +140,8 @@ class ThreadRunner:
     def position(self) -> int:
         return self._executor.position
 
-    def abandon(self, problem: str) -> None:
-        self._threads.abandon(self._thread, problem)
+    def abandon(self, problem: str, request: Request) -> None:
+        request.failure = with_place(request.failure, self._threads.abandon(self._thread, problem))
         self._close_reader()
         self._create()
 

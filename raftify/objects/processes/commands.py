@@ -48,7 +48,8 @@ from msgspec import DecodeError, Struct, msgpack, structs
 from raftify.concurrency.files import limit_advice
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable, StorageCorrupted, StorageError
-from raftify.objects.leader.executor import IDLE, Batch, Executor, ExecutorJob
+from raftify.errors.failures import with_place
+from raftify.objects.leader.executor import IDLE, Batch, Executor, ExecutorJob, Request
 from raftify.objects.leader.threads import Threads
 from raftify.objects.processes.channel import frame, is_readable, receive
 from raftify.objects.processes.template import WAIT_SECONDS, Child, ChildKind, Template
@@ -119,8 +120,8 @@ class ChildRunner:
         #: The current child. While it is None, a job waits for the next child.
         self._child: Child | None = None
         self._job: _Job | None = None
-        #: The problem for which `abandon` has ended the last child.
-        self._timeout = ""
+        #: The problem for which `abandon` has ended the last child, and its request.
+        self._abandoned: tuple[str, Request] | None = None
         self._delay = 0.0
         self._task = asyncio.create_task(self._supervise(), name="raftify-child")
         threads.background.add(self._task, "run the child process for commands")
@@ -150,9 +151,9 @@ class ChildRunner:
         """Show why no child process can start. An empty text ends this problem."""
         self._replica.set_problem(Problem(ProblemKind.COMMANDS, text, name="child process"))
 
-    def abandon(self, problem: str) -> None:
+    def abandon(self, problem: str, request: Request) -> None:
         if self._child is not None:
-            self._timeout = problem
+            self._abandoned = problem, request
             self._child.channel.close()
             self._child = None
             self._job = None
@@ -242,19 +243,22 @@ class ChildRunner:
         ending = await child.end()
         if is_lost:
             cause = ending.cause
-            ending.log("the commands")
+            place = ending.log("the commands")
             position = child.position
             requests = [] if job is None or ending.is_orphan else job.job.requests
             if 0 <= position < len(requests) and not requests[position].failure:
-                requests[position].failure = (
+                failure = (
                     f"the process of this command has ended with {cause}, so the command had no "
                     "effect. It may have crashed or taken all memory; see the leader's log"
                 )
+                requests[position].failure = with_place(failure, place)
                 self._delay = 0.0
             if job is self._job:
                 self._cancel_job()
-        else:
-            ending.log(self._timeout, timeout=self._timeout)
+        elif self._abandoned is not None:
+            problem, request = self._abandoned
+            self._abandoned = None
+            request.failure = with_place(request.failure, ending.log(problem, timeout=problem))
         with suppress(StorageError):  # the store is closed, or is being replaced
             self._replica.clear_dead_readers()
 

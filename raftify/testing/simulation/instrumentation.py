@@ -14,6 +14,7 @@ from raftify.core.raw_node import RawNode
 from raftify.core.ready import Ready
 from raftify.core.types import Entry, Message, MessageType, RaftState, Snapshot
 from raftify.errors import NodeStopped
+from raftify.errors.tracebacks import Frame
 from raftify.raft.node.loop.log_writer import WriteBehindLog
 from raftify.raft.node.node import RaftNode
 from raftify.raft.state_machine import Machine_co
@@ -231,7 +232,7 @@ class SimulatedWorker:
         await self.run(lambda: None)
         self._closed = True
 
-    def interrupt(self, error: type[BaseException]) -> list[str]:
+    def interrupt(self, error: type[BaseException]) -> list[Frame]:
         self._closed = True
         return []  # a simulated call takes effect at one moment, so it has no stack
 
