@@ -249,7 +249,7 @@ class ChildRunner:
             if 0 <= position < len(requests) and not requests[position].failure:
                 failure = (
                     f"the process of this command has ended with {cause}, so the command had no "
-                    "effect. It may have crashed or taken all memory; see the leader's log"
+                    "effect. See the leader's log"
                 )
                 requests[position].failure = with_place(failure, place)
                 self._delay = 0.0

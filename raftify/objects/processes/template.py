@@ -67,6 +67,7 @@ from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.code import ClassCode
 from raftify.objects.processes.logs import ChildLogs
+from raftify.objects.processes.memory import memory_limit
 from raftify.objects.state.globals import settings_of
 from raftify.objects.store.replica import Replica
 from raftify.raft.config.protection import SECRET_VARIABLES
@@ -120,12 +121,14 @@ class Launch(Struct):
         digests: the result of `digests_of` in the member.
         records: `Replica.path`, as bytes.
         settings: the result of `settings_of` in the member.
+        memory_limit: the bytes for the member and all its processes.
     """
 
     reference: ClassReference
     digests: dict[str, bytes]
     records: bytes
-    settings: dict[str, bytes] = {}
+    settings: dict[str, bytes]
+    memory_limit: int
 
 
 class Forked(Struct):
@@ -142,12 +145,17 @@ class Ending(Struct):
     stack: str = ""
     #: The child has ended because its template has, so its code is not to blame.
     is_orphan: bool = False
+    #: If the template has killed the child for its memory: its bytes, and those for all children.
+    memory: tuple[int, int] | None = None
 
     @property
     def cause(self) -> str:
         """The signal, the exit code or another cause. In a message, it follows "has ended with"."""
         if self.is_orphan:
             return "its template process"
+        if self.memory is not None:
+            used, budget = (size >> 20 for size in self.memory)
+            return f"too much memory in use ({used} MiB of {budget} MiB for all child processes)"
         with suppress(ValueError):
             return f"the signal {signal.Signals(-self.code).name}"
         return f"the exit code {self.code}"
@@ -226,7 +234,7 @@ class Template:
         records = os.fsencode(replica.path)
         # A module can create its `Node` before `main` assigns the settings, so read them only now.
         settings = settings_of(code.definition)
-        self._launch = Launch(code.reference, code.digests, records, settings)
+        self._launch = Launch(code.reference, code.digests, records, settings, memory_limit())
         self._logs = ChildLogs()
         self._process: subprocess.Popen[bytes] | None = None
         #: The socket to the template. The single bytes and the descriptors are sent on it directly.

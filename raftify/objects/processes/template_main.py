@@ -2,19 +2,27 @@
 
 The template imports the class, and then waits for three events: the request for a new child, the
 request to kill one, and the end of one. It never waits for a single child, so a child that does not
-end delays no other.
+end delays no other. Between the events, it sends its heartbeats, and checks the memory of the
+children (`memory.py`).
 
 For example, the member asks the template to kill a child that holds the GIL. The template sends
 SIGUSR2. The child writes its stack to its shared file, and the same signal then ends it. As a
 fallback, the template sends SIGKILL after 0.5 s. It answers with the exit code and the stack.
+
+A child can have started programs, for example with `subprocess.run`. So each child has a process
+group, which is killed when the child ends. If the template is killed, it cannot do that. So it
+holds the write end of a pipe for each child, and Linux kills the group when that end is closed.
 
 Invariants:
 
 - The template calls no method of the class, and opens neither the store nor gRPC.
 - A child keeps no descriptor of the template or of another child.
 - Each child seeds the random generators again (`state/globals.py`).
-- A child opens the store only for reading. On Linux, it limits itself to about half of the memory
-  of the machine or container, unless the process has a limit already.
+- A child opens the store only for reading.
+- The children for queries and effects have a lower priority, so that many busy ones do not delay
+  the member's heartbeats or the commands.
+- On Linux, the template inherits the programs of an ended child, and removes their zombies. A
+  program that has started a new session or process group is not killed.
 - All these processes ignore SIGINT, SIGTERM and SIGHUP, so they run until the member has stopped.
 - They end with the member. On Linux, the kernel kills each of them when its parent ends
   (PR_SET_PDEATHSIG). On other systems, the template sees that the member's socket is closed. It
@@ -37,8 +45,8 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, NoReturn
@@ -50,6 +58,7 @@ from raftify.objects.processes.channel import blocking_socket, frame, receive
 from raftify.objects.processes.code import load_same_class
 from raftify.objects.processes.commands import serve_commands
 from raftify.objects.processes.logs import forward_logs, mute_logs
+from raftify.objects.processes.memory import MemoryGuard
 from raftify.objects.processes.template import (
     HEARTBEAT_SECONDS,
     POSITION_BYTES,
@@ -65,12 +74,19 @@ from raftify.objects.state.globals import find_reseeders
 
 #: Seconds for a child to write its stack.
 _STACK_TIMEOUT: Final = 0.5
+#: The same for a child with too much memory, which can grow meanwhile.
+_MEMORY_STACK_TIMEOUT: Final = 0.1
 #: The member gets at most these bytes of a stack.
 _STACK_BYTES: Final = 16 << 10
 #: The option of Linux's `prctl` that sends a process a signal when its parent ends.
 _PR_SET_PDEATHSIG: Final = 1
-#: The memory limit of a container, below /sys/fs/cgroup, for cgroups v2 and v1.
-_MEMORY_LIMIT_FILES: Final = ("memory.max", "memory/memory.limit_in_bytes")
+#: The option that makes a process the parent of its descendants whose own parent has ended.
+_PR_SET_CHILD_SUBREAPER: Final = 36
+#: The `nice` value for queries and effects. Such a child gets a third of the CPU time of the member.
+#: With a higher value, a busy program on the same machine could make queries exceed their limit.
+_NICENESS: Final = 5
+#: The number of descriptors in the request for a child.
+_DESCRIPTORS: Final = 4
 
 #: The program of each kind of child. It receives the class, `Replica.path`, the channel and the
 #: shared position. It runs until the channel raises EOFError or ConnectionError.
@@ -79,13 +95,13 @@ _PROGRAMS: Final[dict[ChildKind, Callable[[Definition, Path, socket.socket, memo
 }
 
 
-def main(descriptor: int) -> NoReturn:
+def main(descriptor: int) -> None:
     """Run the template, until the member closes the socket `descriptor`."""
     Template.is_this_process = True
     mute_logs()
-    _end_with_parent()
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     member = blocking_socket(descriptor)
-    with suppress(EOFError, ConnectionError):
+    with _exit_afterwards():
         launch = msgpack.decode(receive(member), type=Launch)
         try:
             definition = load_same_class(launch.reference, launch.digests, launch.settings)
@@ -94,10 +110,22 @@ def main(descriptor: int) -> NoReturn:
         else:
             reseeders = find_reseeders()
             _prepare_forks()
-            children = _Children(member, definition, Path(os.fsdecode(launch.records)), reseeders)
+            children = _Children(member, definition, launch, reseeders)
             member.sendall(frame(""))
             children.serve()
-    os._exit(0)  # threads and exit handlers of the user's module belong to the member
+
+
+@contextmanager
+def _exit_afterwards() -> Iterator[None]:
+    """Exit without the threads and exit handlers of the user's module. They are the member's."""
+    try:
+        with suppress(EOFError, ConnectionError):
+            yield
+        os._exit(0)
+    except BaseException:  # noqa: BLE001 - it is printed
+        traceback.print_exc()
+    finally:
+        os._exit(1)
 
 
 def _prepare_forks() -> None:
@@ -111,6 +139,7 @@ def _prepare_forks() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a killed child cannot flush
+    _prctl(_PR_SET_CHILD_SUBREAPER, 1)
     tune_interpreter()
     gc.freeze()  # a collection in a child would copy the shared pages
 
@@ -119,12 +148,17 @@ def _prepare_forks() -> None:
 class _Child:
     """The template's descriptors of one child."""
 
+    kind: ChildKind
     channel: socket.socket
     control: socket.socket
     #: The descriptor of the shared file.
     file: int
-    #: The member has asked for the end of the child.
+    #: The write end of the pipe whose end kills the process group of the child, or -1.
+    pipe: int = -1
+    #: The child has got SIGUSR2.
     is_ending: bool = False
+    #: See `Ending.memory`.
+    memory: tuple[int, int] | None = None
     #: The time of the monotonic clock at which the child gets SIGKILL.
     kill_at: float = math.inf
 
@@ -136,6 +170,8 @@ class _Child:
         self.channel.close()
         self.control.close()
         os.close(self.file)
+        if self.pipe >= 0:
+            os.close(self.pipe)
 
 
 class _Children:
@@ -145,12 +181,13 @@ class _Children:
         self,
         member: socket.socket,
         definition: Definition,
-        records: Path,
+        launch: Launch,
         reseeders: list[Callable[[], object]],
     ) -> None:
         self._member = member
         self._definition = definition
-        self._records = records
+        self._records = Path(os.fsdecode(launch.records))
+        self._guard = MemoryGuard(launch.memory_limit)
         self._reseeders = reseeders
         #: The children that have not ended, by their process ids.
         self._children: dict[int, _Child] = {}
@@ -170,18 +207,34 @@ class _Children:
                 readable = self._wait()
                 if self._signal_input in readable:
                     os.read(self._signal_input, 4096)
-                for pid, child in list(self._children.items()):
-                    self._check(pid, child, must_end=child.control.fileno() in readable)
-                if self._member.fileno() in readable:
-                    kind, descriptors, _, _ = socket.recv_fds(self._member, 1, 4)
-                    if not kind:
-                        return
-                    self._fork(ChildKind(kind), *descriptors)
+                self._reap()
+                for pid, child in self._children.items():
+                    if child.control.fileno() in readable:
+                        self._end(pid, _STACK_TIMEOUT)
+                    elif time.monotonic() >= child.kill_at:
+                        _kill_group(pid)
+                        child.kill_at = math.inf
+                if time.monotonic() >= self._guard.check_at:
+                    self._check_memory()
+                if self._member.fileno() in readable and not self._receive_request():
+                    return
         finally:
             for pid in self._children:
-                os.kill(pid, signal.SIGKILL)
+                _kill_group(pid)
             for pid in self._children:
-                os.waitpid(pid, 0)
+                with suppress(ChildProcessError):
+                    while True:
+                        os.waitpid(-pid, 0)
+
+    def _receive_request(self) -> bool:
+        """Fork a child. Return False if the member has closed its socket instead."""
+        kind, descriptors, _, _ = socket.recv_fds(self._member, 1, _DESCRIPTORS)
+        if len(descriptors) == _DESCRIPTORS:
+            self._fork(ChildKind(kind), *descriptors)
+        else:  # this process has too many open files
+            for descriptor in descriptors:
+                os.close(descriptor)
+        return bool(kind)
 
     def _send_heartbeat(self) -> None:
         if (now := time.monotonic()) >= self._heartbeat_at:
@@ -198,54 +251,73 @@ class _Children:
         for child in children:
             if not child.is_ending:
                 poll.register(child.control, select.POLLIN)
-        due = min([self._heartbeat_at, *(child.kill_at for child in children)])
+        due = min(
+            [self._heartbeat_at, self._guard.check_at, *(child.kill_at for child in children)]
+        )
         milliseconds = max(due - time.monotonic(), 0) * 1000
         return {descriptor for descriptor, _ in poll.poll(milliseconds)}
 
-    def _check(self, pid: int, child: _Child, *, must_end: bool) -> None:
-        """Report the end of the child, or send it the signal that is due."""
-        has_ended, status = os.waitpid(pid, os.WNOHANG)
-        if has_ended:
-            del self._children[pid]
-            stack = os.pread(child.file, _STACK_BYTES, POSITION_BYTES).decode(errors="replace")
-            child.answer(Ending(os.waitstatus_to_exitcode(status), stack))
-            with suppress(OSError):
-                # A fork of the child can have a copy of the socket, so closing is not sufficient.
-                child.channel.shutdown(socket.SHUT_RDWR)
-            child.close()
-        elif must_end:
+    def _reap(self) -> None:
+        """Report each child that has ended, and remove the zombies of all other processes."""
+        with suppress(ChildProcessError):
+            while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+                pid, status = ended
+                if (child := self._children.pop(pid, None)) is None:
+                    continue
+                with suppress(OSError):  # usually, the group has no other process
+                    os.killpg(pid, signal.SIGKILL)
+                stack = os.pread(child.file, _STACK_BYTES, POSITION_BYTES).decode(errors="replace")
+                child.answer(Ending(os.waitstatus_to_exitcode(status), stack, memory=child.memory))
+                with suppress(OSError):
+                    # A fork of the child can have a copy of the socket, so closing is not enough.
+                    child.channel.shutdown(socket.SHUT_RDWR)
+                child.close()
+
+    def _end(self, pid: int, seconds: float) -> None:
+        """Let the child write its stack and end. It gets SIGKILL after `seconds`."""
+        child = self._children[pid]
+        with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGUSR2)
-            child.is_ending = True
-            child.kill_at = time.monotonic() + _STACK_TIMEOUT
-        elif time.monotonic() >= child.kill_at:
-            os.kill(pid, signal.SIGKILL)
-            child.kill_at = math.inf
+        child.is_ending = True
+        child.kill_at = time.monotonic() + seconds
+
+    def _check_memory(self) -> None:
+        running = {pid: child for pid, child in self._children.items() if not child.is_ending}
+        commands = [pid for pid, child in running.items() if child.kind is ChildKind.COMMANDS]
+        for pid, size in self._guard.find_victims(running, commands).items():
+            running[pid].memory = (size, self._guard.budget)
+            self._end(pid, _MEMORY_STACK_TIMEOUT)
 
     def _fork(self, kind: ChildKind, channel: int, control: int, file: int, logs: int) -> None:
-        child = _Child(blocking_socket(channel), blocking_socket(control), file)
+        child = _Child(kind, blocking_socket(channel), blocking_socket(control), file)
         template = os.getpid()
-        try:
-            pid = os.fork()
-        except OSError as error:
-            child.answer(Forked(errno=error.errno or errno.EAGAIN))
-            child.close()
-            os.close(logs)
-            return
-        if pid == 0:
-            self._run_child(kind, child, template, logs)
-        os.close(logs)
+        with ExitStack() as only_for_child:
+            only_for_child.callback(os.close, logs)
+            try:
+                pipe, child.pipe = os.pipe()
+                only_for_child.callback(os.close, pipe)
+                pid = os.fork()
+            except OSError as error:
+                child.answer(Forked(errno=error.errno or errno.EAGAIN))
+                child.close()
+                return
+            if pid == 0:
+                self._run_child(child, template, logs, pipe)
+        with suppress(OSError):
+            os.setpgid(pid, pid)  # the child does the same, but it may not have run yet
         self._children[pid] = child
+        self._guard.check_at = 0.0  # the interval depends on the number of children
         child.answer(Forked(pid))
 
-    def _run_child(self, kind: ChildKind, child: _Child, template: int, logs: int) -> NoReturn:
+    def _run_child(self, child: _Child, template: int, logs: int, pipe: int) -> NoReturn:
         """Run the program of a new child. This is called in the child."""
         try:
             os.lseek(child.file, POSITION_BYTES, os.SEEK_SET)
             self._close_in_child(child)
-            _end_with_parent()
-            # If the template has ended before `_end_with_parent`, no signal would end this child.
+            _end_with_template(pipe)
+            # If the template has ended before that call, no signal would end this child.
             if os.getppid() == template:
-                _limit_memory()
+                self._limit_child(child.kind)
                 forward_logs(socket.socket(fileno=logs))
                 for reseed in self._reseeders:
                     reseed()
@@ -255,13 +327,25 @@ class _Children:
                 faulthandler.enable(child.file, all_threads=False)
                 faulthandler.register(signal.SIGUSR2, child.file, all_threads=False, chain=True)
                 position = memoryview(mmap.mmap(child.file, POSITION_BYTES)).cast("q")
-                _PROGRAMS[kind](self._definition, self._records, child.channel, position)
+                _PROGRAMS[child.kind](self._definition, self._records, child.channel, position)
         except (EOFError, ConnectionError):
             os._exit(0)
         except BaseException:  # noqa: BLE001 - it must not return to the loop of the template
             os.write(child.file, traceback.format_exc().encode(errors="replace")[-4096:])
         finally:
             os._exit(1)
+
+    def _limit_child(self, kind: ChildKind) -> None:
+        """Set the priority of this child for the CPU and for memory."""
+        is_for_commands = kind is ChildKind.COMMANDS
+        with suppress(OSError):
+            # If other programs exhaust the memory, the kernel kills the highest score first.
+            Path("/proc/self/oom_score_adj").write_text("900" if is_for_commands else "1000")
+        if is_for_commands:
+            self._guard.limit_allocations()
+        else:
+            with suppress(OSError):  # a sandbox can forbid it
+                os.nice(_NICENESS)
 
     def _close_in_child(self, child: _Child) -> None:
         """Close the descriptors that only the template needs, and hide the others from programs."""
@@ -273,36 +357,31 @@ class _Children:
         for other in self._children.values():
             other.close()
         child.control.close()
+        os.close(child.pipe)
         os.set_inheritable(child.file, False)  # noqa: FBT003 - positional only
 
 
-def _end_with_parent() -> None:
-    """Let Linux kill this process when its parent ends.
-
-    On other systems, the template ends itself and its children when the member's socket is closed.
-    """
+def _prctl(option: int, value: int) -> None:
     if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        ctypes.CDLL(None).prctl(option, ctypes.c_ulong(value))
 
 
-def _limit_memory() -> None:
-    """Let a command fail with MemoryError when it has half of the memory, on Linux.
+def _end_with_template(pipe: int) -> None:
+    """Start a process group. Let Linux kill it when the template ends, which closes the pipe."""
+    os.setpgid(0, 0)
+    # This also works if the code of the class closes the pipe, but only for the child itself.
+    _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if sys.platform == "linux":
+        import fcntl  # noqa: PLC0415 - Windows does not have it
 
-    If the memory is exhausted earlier, the kernel kills this process first, because of its OOM
-    score. The score alone is not sufficient, because Kubernetes then kills all processes of the
-    container.
-    """
-    import resource  # noqa: PLC0415 - Windows does not have it
+        with suppress(OSError):  # a sandbox can lack these calls
+            fcntl.fcntl(pipe, fcntl.F_SETOWN, -os.getpid())
+            fcntl.fcntl(pipe, fcntl.F_SETSIG, signal.SIGKILL)
+            fcntl.fcntl(pipe, fcntl.F_SETFL, os.O_ASYNC)
 
-    with suppress(OSError):
-        Path("/proc/self/oom_score_adj").write_text("1000")
-    memory = os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE
-    for name in _MEMORY_LIMIT_FILES:
-        with suppress(OSError, ValueError):  # "max" means no limit
-            memory = min(memory, int(Path("/sys/fs/cgroup", name).read_text()))
-    with suppress(OSError):
-        # The sixth number is the size of the data and the stack, in pages.
-        used = int(Path("/proc/self/statm").read_text().split()[5]) * mmap.PAGESIZE
-        soft, hard = resource.getrlimit(resource.RLIMIT_DATA)
-        if soft == resource.RLIM_INFINITY:
-            resource.setrlimit(resource.RLIMIT_DATA, (used + memory // 2, hard))
+
+def _kill_group(pid: int) -> None:
+    """Kill a child that is not reaped yet, and its programs."""
+    for kill in (os.kill, os.killpg):  # the child can have left its group
+        with suppress(OSError):
+            kill(pid, signal.SIGKILL)

@@ -73,12 +73,6 @@ class Hazards(State):
         os._exit(0)
 
     @command
-    def take_memory(self, total: int) -> None:
-        """The pages are never touched, so this harms no other test."""
-        self.count += 1000
-        _ = [bytes(total // 16) for _ in range(12)]
-
-    @command
     def schedule_hazards(self) -> None:
         context().schedule(None, Hazards.add)
         context().schedule(None, Hazards.hold_gil).named("gil")

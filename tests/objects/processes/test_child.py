@@ -84,13 +84,6 @@ async def test_a_command_that_holds_the_gil_fails_alone(
     assert " in hold_gil" in caplog.text
 
 
-async def test_a_command_that_takes_all_memory_fails_alone(node: Node[Hazards]) -> None:
-    total = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    assert "MemoryError" in await failure_between_two_commands(node, Hazards.take_memory, total)
-    child, _, _ = await node.call(Hazards.process)
-    assert await asyncio.to_thread(Path(f"/proc/{child}/oom_score_adj").read_text) == "1000\n"
-
-
 @pytest.mark.long  # the delays between the attempts take three seconds
 async def test_timers_that_harm_their_process_become_dead_letters(
     node: Node[Hazards],
