@@ -82,7 +82,7 @@ _STACK_BYTES: Final = 16 << 10
 _PR_SET_PDEATHSIG: Final = 1
 #: The option that makes a process the parent of its descendants whose own parent has ended.
 _PR_SET_CHILD_SUBREAPER: Final = 36
-#: The `nice` value for queries and effects. Such a child gets a third of the CPU time of the member.
+#: The `nice` value for queries and effects. Such a child gets a third of the member's CPU time.
 #: With a higher value, a busy program on the same machine could make queries exceed their limit.
 _NICENESS: Final = 5
 #: The number of descriptors in the request for a child.
