@@ -12,5 +12,5 @@ command can run again, for example after a failover, but the command takes effec
     processes/ the child processes that run the code of the class
     api/       `Node` and `Client`, which connect the folders above to a running `Raft`
 
-`reads.py` runs the reads on threads. `prefixes.py` marks the requests that are not plain calls.
+`reads.py` schedules the reads. `prefixes.py` marks the requests that are not plain calls.
 """

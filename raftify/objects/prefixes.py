@@ -28,5 +28,8 @@ ACCEPT_PREFIX: Final = b"\xc1accept"
 PAGE_PREFIX: Final = b"\xc1records"
 #: A complete query with an empty response. It waits until the member can answer queries.
 EMPTY_QUERY: Final = b"\xc1empty"
+#: The complete query for `ShapeView.refused_key`. A member asks only itself, and refuses it from
+#: other callers.
+DICTS_QUERY: Final = b"\xc1dicts"
 #: The complete query for `ChangeHistory.position`.
 POSITION_QUERY: Final = b"\xc1position"

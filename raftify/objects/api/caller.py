@@ -221,12 +221,12 @@ class StateCaller(Generic[S]):
 
         A client reads on the leader. A leader whose class cannot read the data answers with
         ShapeMismatch, and soon transfers its leadership. So a client repeats the query for two
-        election timeouts, but for at most half of its timeout.
+        election timeouts, but for at most half of its timeout. `Member` replaces this method.
         """
         target, _ = self._connected()
         timeout = self._timeout or self._config.proposal_timeout
-        if self._is_stale or isinstance(target, Raft):
-            return await target.query(data, stale=self._is_stale, timeout=timeout)
+        if self._is_stale:
+            return await target.query(data, stale=True, timeout=timeout)
         now = asyncio.get_running_loop().time
         start, remaining = now(), timeout
         while True:

@@ -7,8 +7,8 @@
   new release goes to `ShapeSwitch` (`leader/shapes.py`), and one for a page of records, which can
   show the arguments of jobs, to `Reads`.
 - A query goes to `Reads`, on any member. It is a method with @query, or a page of records for a
-  tool. The query for the current revision, at which a watch starts, goes to `ChangeHistory`
-  instead.
+  tool. With child processes, a second `Reads` runs the methods in them. The query for the current
+  revision, at which a watch starts, goes to `ChangeHistory` instead.
 - A stream is a watch, and goes to `ChangeHistory`.
 
 The prefix of the data selects the kind (`prefixes.py`). A read of the program fails with
@@ -42,7 +42,7 @@ from pathlib import Path
 from typing import Final, cast
 
 from raftify.concurrency.event_loop import monotonic
-from raftify.concurrency.tasks import Deadline
+from raftify.concurrency.tasks import BackgroundTasks, Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
 from raftify.errors import (
     ConfigError,
@@ -65,19 +65,21 @@ from raftify.objects.leader.pipeline import Pipeline
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
 from raftify.objects.prefixes import (
     ACCEPT_PREFIX,
+    DICTS_QUERY,
     EMPTY_QUERY,
     OPERATE_PREFIX,
     PAGE_PREFIX,
     POSITION_QUERY,
 )
-from raftify.objects.reads import Reads
+from raftify.objects.processes.queries import ChildQuery
+from raftify.objects.reads import Queries, ReadRunners, Reads, ThreadReadRunners
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
-from raftify.objects.state.transaction import run_function, run_query
+from raftify.objects.state.transaction import run_function
 from raftify.objects.store.pages import answer_page_query
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
-from raftify.objects.values.methods import split_call
+from raftify.objects.values.methods import failure_message, is_failure, split_call
 from raftify.objects.watch.history import ChangeHistory, WatchRequest, WatchUpdate
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
@@ -90,6 +92,7 @@ _STOP_TIMEOUT: Final = 1.0
 _EFFECT_THREAD: Final = "raftify-effect"
 #: The name in errors of a read that is not code of the program.
 _RECORDS_LABEL: Final = "a read of records"
+_DICTS_LABEL: Final = "the check of the dicts that become tables"
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,12 +103,17 @@ class MemberEnvironment:
         clocks: returns the wall clock and a monotonic clock, in seconds.
         create_thread: creates a thread; it takes the arguments of `ThreadWorker`.
         create_runner: creates the object that runs commands, on a thread or in a child process.
+        create_query_runners: creates the object that runs queries in child processes. With None,
+            they run on threads.
         starts_jobs: False if a test submits the steps of the jobs instead of the scheduler.
     """
 
     clocks: Callable[[], tuple[float, float]] = lambda: (time.time(), monotonic())
     create_thread: Callable[..., InterruptibleExecutor] = ThreadWorker
     create_runner: Callable[[Definition, Replica, Threads], Runner] = ThreadRunner
+    create_query_runners: Callable[[Replica, BackgroundTasks], ReadRunners[ChildQuery]] | None = (
+        None
+    )
     starts_jobs: bool = True
 
 
@@ -127,8 +135,10 @@ class MemberService:
         config: Config,
         environment: MemberEnvironment,
         logger: logging.Logger,
+        own_queries: set[int],
     ) -> None:
         replica = raft.state_machine()
+        self._own_queries = own_queries
         self._raft = raft
         self._definition = definition
         self._config = config
@@ -153,10 +163,10 @@ class MemberService:
             logger,
             starts_jobs=environment.starts_jobs,
         )
-        self._reads = Reads(replica, self._threads, clocks)
         self._shapes = self._pipeline.shapes
+        self._create_reads(environment, clocks)
         self.history = ChangeHistory(raft, partial(self._shapes.check_class, ShapeMismatch))
-        checking = asyncio.create_task(self._shapes.check_dicts(self._read_records))
+        checking = asyncio.create_task(self._shapes.check_dicts(self._refused_key))
         self._threads.background.add(checking, "check the keys of dicts")
         reporting = report_jobs(raft, definition, clocks.time_and_elapsed, self._read_records)
         self._threads.background.add(asyncio.create_task(reporting), "count the jobs")
@@ -171,6 +181,17 @@ class MemberService:
         raft.on_leader_change(self._pipeline.lead, reports.end_term)
         self._closing = asyncio.create_task(self._close_after(raft), name="raftify-member")
 
+    def _create_reads(self, environment: MemberEnvironment, clocks: MemberClocks) -> None:
+        replica = self._raft.state_machine()
+        background = self._threads.background
+        self._reads = Reads(replica, ThreadReadRunners(replica, self._threads), clocks, background)
+        self._queries = Queries(self._definition, self._shapes.view)
+        #: Runs the queries instead of `_reads`, if the member has child processes.
+        self._child_reads: Reads[ChildQuery] | None = None
+        if environment.create_query_runners is not None:
+            runners = environment.create_query_runners(replica, background)
+            self._child_reads = Reads(replica, runners, clocks, background)
+
     async def wait_until_closed(self) -> None:
         """Wait for the end of the threads, which follows the stop of the node."""
         await self._closing
@@ -183,6 +204,8 @@ class MemberService:
         finally:
             self.history.end()
             self._reads.close()
+            if self._child_reads is not None:
+                self._child_reads.close()
             self._pipeline.close()
             await self._runner.close()
             await self._threads.background.end(timeout=_STOP_TIMEOUT)
@@ -235,8 +258,27 @@ class MemberService:
             )
         else:
             label, limit = self._label_and_limit(data)
-            function = partial(self._run_query, data)
+            self._start_code(data, label, limit, future)
+
+    def _start_code(
+        self, data: bytes, label: str, limit: float, future: asyncio.Future[bytes]
+    ) -> None:
+        """Start `Queries.answer` where the code of the class runs: on a thread, or in a child."""
+        if self._child_reads is None:
+            function = partial(self._queries.answer, data)
             self._reads.start(function, label, limit, future, self._query_error)
+        else:
+            max_bytes = 0 if id(data) in self._own_queries else self._config.max_grpc_message_bytes
+            self._child_reads.start(
+                ChildQuery(data, max_bytes), label, limit, future, self._query_error
+            )
+
+    async def _refused_key(self) -> str:
+        """Return the result of `ShapeView.refused_key` for the applied records."""
+        future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self._start_code(DICTS_QUERY, _DICTS_LABEL, self._config.proposal_timeout, future)
+        result = await future
+        return failure_message(result) if is_failure(result) else result.decode()
 
     async def _answer_position(self, future: asyncio.Future[bytes]) -> None:
         """Answer with the start of a new watch. This needs a task: after a recovery, it waits."""
@@ -268,18 +310,15 @@ class MemberService:
         return NodeStopped(f"the node stopped during {label}")
 
     def _label_and_limit(self, data: bytes) -> tuple[str, float]:
-        """Return the name of the query for errors, and its time limit in seconds."""
+        """Return the name of the query for errors, and its time limit in seconds.
+
+        Raises:
+            UnsupportedCommand: `data` is not a call.
+        """
         method = self._definition.queries.get(split_call(data)[0])
         if method is None:
             return "a query", self._config.proposal_timeout
         return method.label, method.time_limit or self._config.proposal_timeout
-
-    def _run_query(
-        self, data: bytes, reader: Reader, context: Context, shape: bytes | None
-    ) -> bytes:
-        """Run the method with @query that `data` calls. This runs on a thread of `Reads`."""
-        readable = self._shapes.view.readable(reader, shape)
-        return run_query(self._definition, readable, data, context)
 
     async def read(
         self, function: Callable[[Reader, Context], R], label: str, time_limit: float
@@ -289,16 +328,18 @@ class MemberService:
         def checked(reader: Reader, context: Context, shape: bytes | None) -> R:
             return function(self._shapes.view.readable(reader, shape), context)
 
-        return await self._reads.run(checked, label, time_limit, self._read_error)
+        result: R = await self._reads.run(checked, label, time_limit, self._read_error)
+        return result
 
     async def _read_records(self, function: Callable[[Reader], R]) -> R:
         """Run `function` on the stored records, whatever their shape is."""
-        return await self._reads.run(
+        result: R = await self._reads.run(
             lambda reader, *_: function(reader),
             _RECORDS_LABEL,
             self._config.proposal_timeout,
             self._read_error,
         )
+        return result
 
 
 class Member(StateCaller[S]):
@@ -312,12 +353,17 @@ class Member(StateCaller[S]):
                 "because the log must accept each batch of transactions"
             )
         self._service: MemberService | None = None
+        #: The ids of the data of the running queries of this object and its copies. No message
+        #: carries their results, so the limit for the results of clients does not apply.
+        self._own_queries: set[int] = set()
 
     def _attach(
         self, raft: Raft[Replica], environment: MemberEnvironment, logger: logging.Logger
     ) -> MemberService:
         """Use `raft` from now on. Call this on its event loop, directly after its start."""
-        service = MemberService(raft, self._definition, self._config, environment, logger)
+        service = MemberService(
+            raft, self._definition, self._config, environment, logger, self._own_queries
+        )
         self._start_session(raft, service.send_request)
         self._origin._service = service
         return service
@@ -356,6 +402,13 @@ class Member(StateCaller[S]):
         if self.raft.metrics().has_ended:
             raise NodeStopped("the node has stopped")
         return service.history.follow(request)
+
+    async def _query(self, data: bytes) -> bytes:
+        self._own_queries.add(id(data))
+        try:
+            return await self.raft.query(data, stale=self._is_stale, timeout=self._timeout)
+        finally:
+            self._own_queries.discard(id(data))
 
     async def _read_function(self, function: Callable[[S], R], name: str) -> R:
         """Run `function` on this member's state, after a read index unless the read is stale."""

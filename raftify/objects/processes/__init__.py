@@ -7,4 +7,5 @@ memory.py         one memory limit for all children
 code.py           checks that the template has imported the member's code
 logs.py           passes the log records of a child on to the member
 commands.py       runs the executor in a child
+queries.py        runs the queries in children
 """

@@ -7,8 +7,8 @@ size and the modification time of each file that the program had imported when i
 `Node`. The member checks these files before and after each start of a template.
 
 The template itself compares the fields, the types and the version of the class with the member's.
-It also compares the bytecode of the commands, but not that of the functions that they call. It
-refuses other decimal settings, and other values of the globals that the code reads
+It also compares the bytecode of the commands and queries, but not that of the functions that they
+call. It refuses other decimal settings, and other values of the globals that the code reads
 (`state/globals.py`).
 """
 
@@ -67,11 +67,11 @@ def digests_of(definition: Definition) -> dict[str, bytes]:
     # `Shape.name` is a hash of the fields, the types and the version of the class. It omits the
     # defaults, because a default such as `datetime.now()` differs in each process.
     digests = {"the shape of the data": definition.shape.name.encode()}
-    for name, method in definition.commands.items():
+    for name, method in (definition.commands | definition.queries).items():
         code = getattr(inspect.unwrap(method.function), "__code__", None)
         # pytest rewrites `assert` only in the member's process, so such bytecode always differs.
         if code is not None and "@pytest_ar" not in code.co_names:
-            digests[f"the command {name}"] = sha256(_describe(code).encode()).digest()
+            digests[f"the {method.kind} {name}"] = sha256(_describe(code).encode()).digest()
     return digests
 
 
@@ -101,8 +101,8 @@ def load_same_class(
     for name, digest in settings_of(definition).items():
         if expected_settings.get(name, digest) != digest:
             raise ConfigError(
-                f"a command reads {name}, which has another value after the import than in the "
-                "running program. Set it during the import, for example from an environment "
+                f"a command or query reads {name}, which has another value after the import than "
+                "in the running program. Set it during the import, for example from an environment "
                 "variable, or keep it in a field. If each process may have another value, return "
                 "it from a function with `functools.cache`"
             )

@@ -112,6 +112,7 @@ class ChildKind(Enum):
     """What a child runs."""
 
     COMMANDS = b"c"
+    QUERIES = b"q"
 
 
 class Launch(Struct):

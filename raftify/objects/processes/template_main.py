@@ -59,6 +59,7 @@ from raftify.objects.processes.code import load_same_class
 from raftify.objects.processes.commands import serve_commands
 from raftify.objects.processes.logs import forward_logs, mute_logs
 from raftify.objects.processes.memory import MemoryGuard
+from raftify.objects.processes.queries import serve_queries
 from raftify.objects.processes.template import (
     HEARTBEAT_SECONDS,
     POSITION_BYTES,
@@ -92,6 +93,7 @@ _DESCRIPTORS: Final = 4
 #: shared position. It runs until the channel raises EOFError or ConnectionError.
 _PROGRAMS: Final[dict[ChildKind, Callable[[Definition, Path, socket.socket, memoryview], None]]] = {
     ChildKind.COMMANDS: serve_commands,
+    ChildKind.QUERIES: serve_queries,
 }
 
 

@@ -3,19 +3,20 @@
 The template imports the module of the class, and does not run the program's `main`. So a child has
 the globals as they are after the import. That causes two problems.
 
-First, `main` can assign a setting, such as `prices.TAX = load_tax()`. A query in the member would
-use the new value, and a command in the child the old one. So the member and the template each call
+First, `main` can assign a setting, such as `prices.TAX = load_tax()`. The program would use the new
+value, and a command or query in a child the old one. So the member and the template each call
 `settings_of`, and the start fails if the results differ. That function reads the bytecode of the
-commands, and follows it into the program's own functions, classes and modules. It describes each
-global that this code reads, as far as the code names it: for `CONFIG.tax`, only that attribute.
-For a method of the program, as in `CONFIG.gross()`, it describes the fields that the code names.
+commands and queries, and follows it into the program's own functions, classes and modules. It
+describes each global that this code reads, as far as the code names it: for `CONFIG.tax`, only that
+attribute. For a method of the program, as in `CONFIG.gross()`, it describes the fields that the
+code names.
 
 Ordinary modules also have globals that differ without harm, so these are not compared:
 
 - a global that the same code assigns or changes, such as a cache or a client that it creates late;
 - the inside of an object that is not plain data, such as a logger, a lock or a client. Only its
   presence counts, so a client that replaces None is a difference;
-- the globals of libraries, and those that only queries and effects read, which run in the member.
+- the globals of libraries, and those that only effects read.
 
 Second, each child would continue a random generator of the template at the same point. After the
 replacement of a child, ids would repeat. So each child calls the results of `find_reseeders`. A
@@ -136,7 +137,7 @@ def _reseed(generator: Any, source: random.Random | None = None) -> None:
 
 
 def settings_of(definition: Definition) -> dict[str, bytes]:
-    """Return a hash for each global that the commands read, by a name such as "prices.TAX"."""
+    """Return a hash for each global that commands or queries read, by names like "prices.TAX"."""
     search = _Search(definition)
     search.run()
     settings = search.digests()
@@ -244,7 +245,7 @@ class _Search:
         definition = self._definition
         for kind in (definition.kind, *definition.hinted_types()):
             self._visit(kind)
-        for method in definition.commands.values():
+        for method in (*definition.commands.values(), *definition.queries.values()):
             self._visit(method.function)
         while self._functions:
             while self._functions:

@@ -242,19 +242,20 @@ class RecordDirectory:
             raise kind(f"cannot write to {self.path}: {error}{limit_advice(error)}") from error
 
 
-def open_readers(path: Path) -> Callable[[FileId], StoreReader]:
+def open_readers(path: Path) -> Callable[..., StoreReader]:
     """Return a function that works like `Replica.reader`, for another process than the member's.
 
     The function takes the member's `LmdbRecords.file_id`, and keeps that file open for the next
     call. It raises StorageError if the directory no longer has the file. A bad record raises
-    StorageCorrupted, which the caller must pass on to `Replica.damage`.
+    StorageCorrupted, which the caller must pass on to `Replica.damage`. So does a file that is
+    older than the optional second argument, the member's `LmdbRecords.summary`.
 
     Args:
         path: `Replica.path`.
     """
     opened: LmdbRecords | None = None
 
-    def reader(wanted: FileId) -> StoreReader:
+    def reader(wanted: FileId, written: Summary | None = None) -> StoreReader:
         nonlocal opened
         if opened is None or opened.file_id != wanted:
             opened = None  # the process may have no address space for both files
@@ -263,6 +264,8 @@ def open_readers(path: Path) -> Callable[[FileId], StoreReader]:
                 records.close()
                 raise StorageError(f"{records.path} or its lock file was replaced")
             opened = records
+        if written is not None:
+            opened.summary = written
         return opened.reader()
 
     return reader

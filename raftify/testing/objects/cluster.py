@@ -31,6 +31,7 @@ from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.watches import WatchHub
 from raftify.errors import ConfigError, NodeStopped, PeerRejected
 from raftify.errors.reasons import ErrorReason
+from raftify.errors.responses import response_too_large
 from raftify.objects.api.caller import StateCaller
 from raftify.objects.api.client import Client
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
@@ -46,7 +47,6 @@ from raftify.raft.config import Config
 from raftify.raft.peers import Address, program_mismatch
 from raftify.raft.storage.memory import MemStorage
 from raftify.raft.transport.connection.channel import max_payload_bytes
-from raftify.raft.transport.incoming.query_server import response_too_large
 from raftify.testing.memory_network import MemoryNetwork
 from raftify.testing.objects.clock import Clock
 from raftify.testing.objects.jobs import JobDriver

@@ -46,10 +46,11 @@ class Shop(State):
     def run(self) -> None:
         {body}
     def fee(self): return self.FEE
-    @query
     def home(self) -> str: return config.URL
+    @query
+    def title(self) -> str: return config.TITLE
 """
-CONFIG = "VAT = 19\nURL = None\nMAX_LINES = 5\nRATES = {}\ndef vat(): return VAT"
+CONFIG = "VAT = 19\nURL = TITLE = None\nMAX_LINES = 5\nRATES = {}\ndef vat(): return VAT"
 CONFIG += "\ndef load(): RATES[1] = 1"
 SETTINGS = (
     "@dataclasses.dataclass(slots=True)\nclass C:\n tax: int\n at: float\nS = C(1, time.time())"
@@ -164,6 +165,7 @@ DIFFERENT = {
     "object": ("class C: tax = 1\nS = C()", "S.tax", "S.tax = 2", "shop.S.tax"),
     "constant": ("", "self.fee()", "Shop.FEE = 2", "shop.Shop.FEE"),
     "record": ("", "self.orders[1].lines[0].gross()", "config.VAT = 7", "shop.config.VAT"),
+    "query": ("", "pass", "config.TITLE = 'a'", "shop.config.TITLE"),
     "validator": ("", "pass", "config.MAX_LINES = 1", "shop.config.MAX_LINES"),
 }
 
@@ -236,7 +238,7 @@ async def test_a_node_does_not_start_with_a_setting_that_its_child_lacks(
     names = load("TAX = 1", "TAX")
     node = single(names["Shop"], tmp_path / "data")
     names["TAX"] = 2
-    with pytest.raises(ConfigError, match=r"a command reads shop\.TAX, which .*functools\.cache"):
+    with pytest.raises(ConfigError, match=r"query reads shop\.TAX, which .*functools\.cache"):
         await node.__aenter__()
 
 

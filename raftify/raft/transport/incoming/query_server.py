@@ -39,6 +39,7 @@ from typing import Any, Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.errors import Overloaded, QueryFailed, RaftifyError, TransportError
+from raftify.errors.responses import response_too_large
 from raftify.raft.service import response_bytes
 from raftify.raft.transport.incoming.budget.accounts import SMALL_BYTES, ClientCall
 from raftify.raft.transport.incoming.propose_server import ProposeSession
@@ -218,11 +219,3 @@ def _query(node: NodeApi, data: bytes, timeout: float) -> Awaitable[bytes]:
 
 async def _read_index(node: NodeApi, _data: bytes, timeout: float) -> bytes:
     return (await node.read_index(timeout=timeout)).to_bytes(8)
-
-
-def response_too_large(size: int) -> QueryFailed:
-    """Return the error for a result of `size` bytes that does not fit into a message."""
-    return QueryFailed(
-        f"the response to the query has {size} bytes and does not fit into "
-        "Config.max_grpc_message_bytes of the node or of the client"
-    )

@@ -1,0 +1,13 @@
+"""The error for a response that is too large. The transport and the child processes raise it."""
+
+from __future__ import annotations
+
+from raftify.errors import QueryFailed
+
+
+def response_too_large(size: int) -> QueryFailed:
+    """Return the error for a result of `size` bytes that does not fit into a message."""
+    return QueryFailed(
+        f"the response to the query has {size} bytes and does not fit into "
+        "Config.max_grpc_message_bytes of the node or of the client"
+    )
