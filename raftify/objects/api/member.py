@@ -56,7 +56,7 @@ from raftify.errors import (
 )
 from raftify.errors.timeouts import timed_out
 from raftify.objects.api.caller import R, S, StateCaller
-from raftify.objects.jobs.effect_runs import EffectRuns
+from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRunner, EffectRuns
 from raftify.objects.jobs.operation import checked_step, report_jobs
 from raftify.objects.jobs.survival import SurvivalReports
 from raftify.objects.leader.clocks import MemberClocks
@@ -89,7 +89,6 @@ from raftify.raft.wire.report import RunningState
 #: Seconds for which the stop waits for the cancelled tasks. This is enough, because a task does not
 #: wait for its thread.
 _STOP_TIMEOUT: Final = 1.0
-_EFFECT_THREAD: Final = "raftify-effect"
 #: The name in errors of a read that is not code of the program.
 _RECORDS_LABEL: Final = "a read of records"
 _DICTS_LABEL: Final = "the check of the dicts that become tables"
@@ -105,6 +104,8 @@ class MemberEnvironment:
         create_runner: creates the object that runs commands, on a thread or in a child process.
         create_query_runners: creates the object that runs queries in child processes. With None,
             they run on threads.
+        create_effects: creates the object that runs effects in child processes. With None, they run
+            in this process.
         starts_jobs: False if a test submits the steps of the jobs instead of the scheduler.
     """
 
@@ -114,6 +115,7 @@ class MemberEnvironment:
     create_query_runners: Callable[[Replica, BackgroundTasks], ReadRunners[ChildQuery]] | None = (
         None
     )
+    create_effects: Callable[[Definition, Replica, BackgroundTasks], EffectRunner] | None = None
     starts_jobs: bool = True
 
 
@@ -147,17 +149,14 @@ class MemberService:
         self.has_data = False
         self._threads = Threads(raft, partial(environment.create_thread, MACHINE_THREAD), logger)
         self._runner = environment.create_runner(definition, replica, self._threads)
-        # A busy event loop pauses for a thread with `computes`. For the threads of effects, these
-        # pauses would take time from the commands.
-        create_thread = partial(environment.create_thread, _EFFECT_THREAD, computes=False)
-        effects = EffectRuns(definition, create_thread, self._threads.background, replica.warn)
+        self._effects = self._create_effects(environment)
         reports = SurvivalReports(raft, self._threads.background, config.election_timeout)
         clocks = MemberClocks(raft, environment.clocks, config.election_timeout)
         self._pipeline = Pipeline(
             raft,
             definition,
             self._runner,
-            effects,
+            self._effects,
             reports,
             clocks,
             logger,
@@ -192,6 +191,16 @@ class MemberService:
             runners = environment.create_query_runners(replica, background)
             self._child_reads = Reads(replica, runners, clocks, background)
 
+    def _create_effects(self, environment: MemberEnvironment) -> EffectRunner:
+        replica = self._raft.state_machine()
+        background = self._threads.background
+        if environment.create_effects is not None:
+            return environment.create_effects(self._definition, replica, background)
+        # A busy event loop pauses for a thread with `computes`. For the threads of effects, these
+        # pauses would take time from the commands.
+        create_thread = partial(environment.create_thread, EFFECT_THREAD, computes=False)
+        return EffectRuns(self._definition, create_thread, background, replica.warn)
+
     async def wait_until_closed(self) -> None:
         """Wait for the end of the threads, which follows the stop of the node."""
         await self._closing
@@ -207,6 +216,7 @@ class MemberService:
             if self._child_reads is not None:
                 self._child_reads.close()
             self._pipeline.close()
+            await self._effects.close()
             await self._runner.close()
             await self._threads.background.end(timeout=_STOP_TIMEOUT)
             self._raft.state_machine().cancel_warning_timers()

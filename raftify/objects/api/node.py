@@ -32,6 +32,7 @@ from raftify.objects.api.caller import S
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
 from raftify.objects.processes.code import ClassCode
 from raftify.objects.processes.commands import ChildRunner
+from raftify.objects.processes.effects import ChildEffects
 from raftify.objects.processes.queries import QueryChildren
 from raftify.objects.processes.template import Template
 from raftify.objects.state.globals import seed_generators
@@ -167,6 +168,7 @@ class Node(Member[S]):
                 environment = MemberEnvironment(
                     create_runner=partial(ChildRunner, template, logger),
                     create_query_runners=partial(QueryChildren, template),
+                    create_effects=partial(ChildEffects, template),
                 )
             async with self._open(replica) as raft:
                 service = self._attach(raft, environment, logger)

@@ -8,4 +8,6 @@ code.py           checks that the template has imported the member's code
 logs.py           passes the log records of a child on to the member
 commands.py       runs the executor in a child
 queries.py        runs the queries in children
+effects.py        runs each effect in a child
+effects_main.py   the program of that child
 """

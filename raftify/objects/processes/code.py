@@ -10,10 +10,15 @@ The template itself compares the fields, the types and the version of the class 
 It also compares the bytecode of the commands and queries, but not that of the functions that they
 call. It refuses other decimal settings, and other values of the globals that the code reads
 (`state/globals.py`).
+
+The member can have more effects than the template, which imports only the module of the class. The
+child of such an effect imports its module. The start fails if that is impossible, or if a command
+imports the effect itself.
 """
 
 from __future__ import annotations
 
+import importlib
 import inspect
 import os
 import sys
@@ -22,10 +27,19 @@ from contextlib import suppress
 from hashlib import sha256
 from types import CodeType
 
+from msgspec import Struct
+
 from raftify.concurrency.subprocesses import ClassReference, class_reference, load_class
 from raftify.errors import ConfigError
 from raftify.objects.state.definition import Definition, definition_of
-from raftify.objects.state.globals import settings_of
+from raftify.objects.state.globals import (
+    NODE,
+    find_shared_global,
+    names_in_commands,
+    settings_of,
+    settings_of_effect,
+)
+from raftify.objects.state.jobs.effects import EFFECTS
 
 
 class ClassCode:
@@ -107,3 +121,84 @@ def load_same_class(
                 "it from a function with `functools.cache`"
             )
     return definition
+
+
+class EffectCode(Struct, array_like=True):
+    """What two processes compare to find out whether an effect behaves the same in both.
+
+    Attributes:
+        settings: the result of `settings_of_effect`.
+    """
+
+    module: str
+    settings: dict[str, bytes]
+
+    def check(self, effect: str, expected: EffectCode) -> None:
+        """Raise ConfigError if this process lacks objects that the effect has in the member."""
+        for name, digest in self.settings.items():
+            in_member = expected.settings.get(name, digest)
+            if in_member == NODE:
+                raise ConfigError(
+                    f"the effect {effect} uses {name}, but it runs in a child process, which has "
+                    "no node. Pass the data as arguments and the result with `then`, or create a "
+                    "`Client` in the effect"
+                )
+            if in_member != digest:
+                raise ConfigError(
+                    f"the effect {effect} reads {name}, which the running program has changed. An "
+                    "effect runs in a child process, which has only the values from the import. "
+                    "Create a client or a pool in a function with `functools.cache`, and take a "
+                    "setting from an environment variable or an argument"
+                )
+
+
+def code_of_effect(definition: Definition, effect: str) -> EffectCode:
+    """Describe an effect of this process."""
+    function = EFFECTS[effect]
+    return EffectCode(function._function.__module__, settings_of_effect(definition, function))
+
+
+def check_effects(definition: Definition, expected: dict[str, EffectCode]) -> None:
+    """In the template: raise ConfigError if a child could not run one of the member's effects."""
+    names = names_in_commands(definition) if expected.keys() - EFFECTS.keys() else set()
+    for effect, code in expected.items():
+        if effect in EFFECTS:
+            code_of_effect(definition, effect).check(effect, code)
+        elif code.module == "__main__" or {effect, code.module.rpartition(".")[2]} <= names:
+            raise ConfigError(
+                f"the effect {effect} of {code.module} does not exist after the import of "
+                f"{definition.kind.__module__}: define or import it at the top level of that "
+                'module, and before `if __name__ == "__main__":`'
+            )
+    if shared := find_shared_global(definition, [*EFFECTS.values()]):
+        name, writer, reader = shared
+        raise ConfigError(
+            f"the effect {reader} reads {name}, which the effect {writer} changes, but each effect "
+            "has another process. Store the value in the state with `then`, and pass it as an "
+            "argument"
+        )
+
+
+def import_effect(effect: str, module: str, start_time: float) -> None:
+    """In a child: import the module of an effect that the template lacks, or raise ConfigError.
+
+    Args:
+        start_time: when the member has started. A newer file can have other code than the member.
+    """
+    if effect in EFFECTS:
+        return
+    advice = "import it at the top level of the module of the class"
+    before = set(sys.modules)
+    try:
+        importlib.import_module(module)
+    except Exception as error:
+        raise ConfigError(
+            f"a child process cannot import the effect {effect} ({error!r}): {advice}"
+        ) from error
+    if effect not in EFFECTS:
+        raise ConfigError(f"the import of {module} does not define the effect {effect}: {advice}")
+    for name in sys.modules.keys() - before:
+        file = inspect.getattr_static(sys.modules[name], "__file__", None)
+        with suppress(OSError):  # a module can be in an archive
+            if file and os.stat(file).st_ctime > start_time:  # noqa: PTH116 - as above
+                raise ConfigError(f"{file} has changed since this program began: restart it")

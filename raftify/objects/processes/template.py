@@ -65,10 +65,11 @@ from raftify.errors.failures import log_stack
 from raftify.errors.tracebacks import parse_stack
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
-from raftify.objects.processes.code import ClassCode
+from raftify.objects.processes.code import ClassCode, EffectCode, code_of_effect
 from raftify.objects.processes.logs import ChildLogs
 from raftify.objects.processes.memory import memory_limit
 from raftify.objects.state.globals import settings_of
+from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.store.replica import Replica
 from raftify.raft.config.protection import SECRET_VARIABLES
 from raftify.raft.wire.problem import Problem, ProblemKind
@@ -113,6 +114,7 @@ class ChildKind(Enum):
 
     COMMANDS = b"c"
     QUERIES = b"q"
+    EFFECTS = b"e"
 
 
 class Launch(Struct):
@@ -123,6 +125,7 @@ class Launch(Struct):
         records: `Replica.path`, as bytes.
         settings: the result of `settings_of` in the member.
         memory_limit: the bytes for the member and all its processes.
+        effects: the effects of the member, by their names.
     """
 
     reference: ClassReference
@@ -130,6 +133,7 @@ class Launch(Struct):
     records: bytes
     settings: dict[str, bytes]
     memory_limit: int
+    effects: dict[str, EffectCode]
 
 
 class Forked(Struct):
@@ -235,7 +239,10 @@ class Template:
         records = os.fsencode(replica.path)
         # A module can create its `Node` before `main` assigns the settings, so read them only now.
         settings = settings_of(code.definition)
-        self._launch = Launch(code.reference, code.digests, records, settings, memory_limit())
+        effects = {name: code_of_effect(code.definition, name) for name in [*EFFECTS]}
+        self._launch = Launch(
+            code.reference, code.digests, records, settings, memory_limit(), effects
+        )
         self._logs = ChildLogs()
         self._process: subprocess.Popen[bytes] | None = None
         #: The socket to the template. The single bytes and the descriptors are sent on it directly.
@@ -458,7 +465,7 @@ def _spawn(descriptor: int, path: list[str]) -> subprocess.Popen[bytes]:
     """Start a new interpreter. With -P, it imports nothing from the current directory."""
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # as multiprocessing
     arguments = [sys.executable, *flags, "-P", "-c", _PROGRAM, str(descriptor), *path]
-    # Commands need no secret, and a program that they start would inherit it.
+    # A program that a command starts would inherit the secret. Only effects get it, in a message.
     environment = {name: text for name, text in os.environ.items() if name not in SECRET_VARIABLES}
     # The process inherits the blocked signals, so they cannot end it before it has its handlers.
     stop_signals = [signal.Signals[name] for name in STOP_SIGNALS]

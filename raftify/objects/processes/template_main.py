@@ -55,8 +55,9 @@ from msgspec import msgpack
 
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.objects.processes.channel import blocking_socket, frame, receive
-from raftify.objects.processes.code import load_same_class
+from raftify.objects.processes.code import check_effects, load_same_class
 from raftify.objects.processes.commands import serve_commands
+from raftify.objects.processes.effects_main import serve_effects
 from raftify.objects.processes.logs import forward_logs, mute_logs
 from raftify.objects.processes.memory import MemoryGuard
 from raftify.objects.processes.queries import serve_queries
@@ -94,6 +95,7 @@ _DESCRIPTORS: Final = 4
 _PROGRAMS: Final[dict[ChildKind, Callable[[Definition, Path, socket.socket, memoryview], None]]] = {
     ChildKind.COMMANDS: serve_commands,
     ChildKind.QUERIES: serve_queries,
+    ChildKind.EFFECTS: serve_effects,
 }
 
 
@@ -107,6 +109,7 @@ def main(descriptor: int) -> None:
         launch = msgpack.decode(receive(member), type=Launch)
         try:
             definition = load_same_class(launch.reference, launch.digests, launch.settings)
+            check_effects(definition, launch.effects)
         except BaseException as error:  # noqa: BLE001 - a script can also call `sys.exit`
             member.sendall(frame(f"{type(error).__name__}: {error}"))
         else:
@@ -327,7 +330,9 @@ class _Children:
                 # they also work in C code that holds it. After the handler, the signal ends the
                 # process.
                 faulthandler.enable(child.file, all_threads=False)
-                faulthandler.register(signal.SIGUSR2, child.file, all_threads=False, chain=True)
+                # A plain effect runs on another thread than the one that gets the signal.
+                has_threads = child.kind is ChildKind.EFFECTS
+                faulthandler.register(signal.SIGUSR2, child.file, has_threads, chain=True)
                 position = memoryview(mmap.mmap(child.file, POSITION_BYTES)).cast("q")
                 _PROGRAMS[child.kind](self._definition, self._records, child.channel, position)
         except (EOFError, ConnectionError):

@@ -35,6 +35,7 @@ Invariants:
 from __future__ import annotations
 
 import argparse
+import builtins
 import dis
 import gc
 import inspect
@@ -52,7 +53,7 @@ from datetime import date, time, timedelta, timezone
 from enum import Enum
 from functools import cached_property, partial
 from hashlib import sha256
-from itertools import pairwise
+from itertools import pairwise, permutations
 from numbers import Number
 from pathlib import PurePath
 from types import (
@@ -65,12 +66,13 @@ from types import (
     ModuleType,
     SimpleNamespace,
 )
-from typing import Any, Final
+from typing import Any, Final, cast
 from uuid import UUID
 from weakref import WeakSet
 from zoneinfo import ZoneInfo
 
-from raftify.objects.state.definition import Definition
+from raftify.errors import ConfigError
+from raftify.objects.state.definition import Definition, types_in
 from raftify.objects.state.jobs.effects import EffectFunction
 
 #: The values of these classes are compared by their `repr`.
@@ -91,6 +93,10 @@ _CHANGING_INSTRUCTIONS: Final = ("STORE_SUBSCR", "DELETE_SUBSCR", "STORE_ATTR")
 #: The directories into which installers put libraries, also outside of the current environment.
 _LIBRARY_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
 _MISSING: Final = object()
+#: In the settings of an effect, this replaces the hash of a node, which no child process can use.
+NODE: Final = b"node"
+#: In the settings of an effect, the value of a global that does not exist.
+_UNDEFINED: Final = "an undefined global"
 
 #: The classes whose commands use no generator. Tests create many instances, and a search is slow.
 _without_generators: Final = WeakSet[type]()
@@ -145,6 +151,43 @@ def settings_of(definition: Definition) -> dict[str, bytes]:
     if definition.environment.uses_decimals(definition.hinted_types()):
         settings["decimal.getcontext()"] = ", ".join(definition.environment.settings).encode()
     return settings
+
+
+def settings_of_effect(
+    definition: Definition, effect: EffectFunction[..., Any, Any]
+) -> dict[str, bytes]:
+    """Like `settings_of`, for one effect. Each effect has another process, and so other globals."""
+    search = _EffectSearch(definition, effect)
+    search.run()
+    return search.digests()
+
+
+def find_shared_global(
+    definition: Definition, effects: list[EffectFunction[..., Any, Any]]
+) -> tuple[str, str, str] | None:
+    """Return a global with data that one effect changes and another only reads, and both names."""
+    searches = {effect.name: _EffectSearch(definition, effect) for effect in effects}
+    for search in searches.values():
+        search.run()
+    for (writer, writing), (reader, reading) in permutations(searches.items(), 2):
+        unchanged = writing.unchanged(reading._values)
+        for name, value in reading.unchanged(reading._values).items():
+            if name not in unchanged and (_is_a(value, _PLAIN) or _is_container(value)):
+                return name, writer, reader
+    return None
+
+
+def _is_container(value: object) -> bool:
+    return _is_a(value, (dict, _Receiver, *_COLLECTIONS)) or _is_record(value)
+
+
+def names_in_commands(definition: Definition) -> set[str]:
+    """Return the names in the code that the commands can reach, also those that it imports."""
+    search = _Search(definition)
+    search.run()
+    functions = [value for value in search._seen.values() if _is_a(value, FunctionType)]
+    codes: list[CodeType] = [cast("FunctionType", function).__code__ for function in functions]
+    return {part for code in codes for name in code.co_names for part in name.split(".")}
 
 
 @dataclass(slots=True)
@@ -241,26 +284,34 @@ class _Search:
         self._digests: dict[tuple[int, int], tuple[object, bytes]] = {}
 
     def run(self) -> None:
-        """Follow the commands until no further function is found."""
-        definition = self._definition
-        for kind in (definition.kind, *definition.hinted_types()):
-            self._visit(kind)
-        for method in (*definition.commands.values(), *definition.queries.values()):
-            self._visit(method.function)
+        """Follow the code until no further function is found."""
+        self._visit_roots()
         while self._functions:
             while self._functions:
                 self._read_function(self._functions.pop())
             for kind in self._classes:
                 self._read_class(kind)
 
+    def _visit_roots(self) -> None:
+        definition = self._definition
+        for kind in (definition.kind, *definition.hinted_types()):
+            self._visit(kind)
+        for method in (*definition.commands.values(), *definition.queries.values()):
+            self._visit(method.function)
+
     def digests(self) -> dict[str, bytes]:
         """Return the hashes of the values that the code reads and does not change."""
+        values = self.unchanged(self._values)
+        return {name: self._digest(value, 0) for name, value in values.items()}
+
+    def unchanged(self, values: dict[str, object]) -> dict[str, object]:
+        """Return those of the named `values` that the code does not change."""
         changed = tuple(f"{name}." for name in self._changed)
         # Another module can import a changed object, and then has another name for it.
         changed_ids = {id(value) for value in self._changed_values if not _is_a(value, _PLAIN)}
         return {
-            name: self._digest(value, 0)
-            for name, value in self._values.items()
+            name: value
+            for name, value in values.items()
             if not f"{name}.".startswith(changed) and id(value) not in changed_ids
         }
 
@@ -350,10 +401,13 @@ class _Search:
                 self._values[".".join([module, *use.names])] = value
                 self._visit(value)
                 self._globals.append(_in_modules(scope[first], attributes))
-                # `config.update()` of a module is a function, and changes nothing here.
-                if use.is_changed and not _is_a(value, FunctionType):
+                if self._is_change(use, value):
                     self._changed.add(".".join([module, *changed]))
                     self._changed_values.append(value)
+
+    def _is_change(self, use: _Use, value: object) -> bool:
+        # `config.update()` of a module is a function, and changes nothing here.
+        return use.is_changed and not _is_a(value, FunctionType)
 
     def _resolve(self, value: object, attributes: list[str]) -> object:
         """Return the attribute of an attribute of `value`, as far as it is plain to read."""
@@ -452,6 +506,69 @@ class _Search:
             return repr(sorted(value.pattern))  # its alternatives often come from a set
         named = value if _is_a(value, (type, FunctionType)) else type(value)
         return named.__qualname__ if self._is_own(named.__module__) else "an object"
+
+
+class _EffectSearch(_Search):
+    """Finds the code and the values of one effect.
+
+    Unlike a command, an effect often uses a client that the program creates in `main` or in a
+    lifespan. So this search also looks for the usual places of such a client.
+    """
+
+    def __init__(self, definition: Definition, effect: EffectFunction[..., Any, Any]) -> None:
+        super().__init__(definition)
+        self._effect = effect
+        self._packages.add(effect._function.__module__.partition(".")[0])
+
+    def _visit_roots(self) -> None:
+        self._visit(self._effect)
+        with suppress(ConfigError):  # a hint is undefined, which `schedule` reports
+            for kind in types_in([self._effect._method.arguments]):
+                self._visit(kind)
+
+    def _visit(self, value: Any, depth: int = 0) -> None:
+        # An effect can call another one directly.
+        super()._visit(value._function if _is_a(value, EffectFunction) else value, depth)
+
+    def _read_function(self, function: FunctionType) -> None:
+        """Also note the globals that do not exist, because `main` can create them."""
+        super()._read_function(function)
+        scope = function.__globals__
+        for use in _uses_in(function.__code__):
+            first = use.names[0]
+            if use.is_global and first not in scope and first not in vars(builtins):
+                name = ".".join([scope["__name__"], *use.names])
+                self._values[name] = _UNDEFINED
+                if self._is_change(use, None):
+                    self._changed.add(name)
+
+    def _is_change(self, use: _Use, value: object) -> bool:
+        # `DATABASE.insert(row)` needs the client from `main`, unlike `ROWS.insert(0, row)`.
+        is_call = len(use.names) > 1 and use.names[-1] in _CHANGING_METHODS
+        if is_call and not _is_a(value, (dict, *_COLLECTIONS)):
+            return False
+        return super()._is_change(use, value)
+
+    def _resolve(self, value: object, attributes: list[str]) -> object:
+        """Also enter `app.state` of Starlette and FastAPI."""
+        if "state" in attributes:
+            position = attributes.index("state")
+            state = _attribute(super()._resolve(value, attributes[:position]), "state")
+            if type(state).__module__ == "starlette.datastructures":
+                values = _attribute(state, "_state")
+                if isinstance(values, dict):
+                    return super()._resolve(SimpleNamespace(**values), attributes[position + 1 :])
+        return super()._resolve(value, attributes)
+
+    def _digest(self, value: Any, depth: int) -> bytes:
+        if depth == 0 and any(map(_is_node_class, type(value).__mro__)):
+            return NODE
+        return super()._digest(value, depth)
+
+
+def _is_node_class(kind: type) -> bool:
+    """Return True for `Node` and `Raft`, also the blocking ones. This layer cannot import them."""
+    return kind.__name__ in ("Node", "Raft") and str(kind.__module__).startswith("raftify.")
 
 
 def _is_a(value: object, kinds: type | tuple[type, ...]) -> bool:

@@ -1,0 +1,274 @@
+"""Effects in child processes. The tests share one node, because its start takes a second."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import os
+import signal
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import pytest_asyncio
+
+from raftify import Node
+from raftify.objects.processes import effects
+from raftify.objects.processes.template import Child, ChildKind, Template
+from raftify.objects.store.jobs import JobRecord, Jobs, JobState
+from raftify.raft.config.secret import generate_secret
+from raftify.raft.wire.problem import ProblemKind
+from tests.objects.processes.effects import errands
+from tests.objects.processes.effects.errands import Errands, runs_in
+from tests.objects.processes.single import single
+from tests.support.programs import needs_proc
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+
+pytestmark = [pytest.mark.real, needs_proc, pytest.mark.asyncio(loop_scope="module")]
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(30):
+        while not condition():  # noqa: ASYNC110 - other processes
+            await asyncio.sleep(0.02)
+
+
+def exists(pid: int) -> bool:
+    return Path(f"/proc/{pid}").exists()
+
+
+class Office:
+    """Starts jobs on a node. Each job has a file with the processes of its runs."""
+
+    def __init__(self, node: Node[Errands], directory: Path) -> None:
+        self.node = node
+        self._directory = directory
+        self.logs: list[Path] = []
+
+    async def start(self, function: Any, *actions: str) -> list[Path]:
+        """Schedule one job for each action, in one command."""
+        logs = [self._directory / str(len(self.logs) + n) for n in range(len(actions))]
+        self.logs += logs
+        jobs = [
+            (function.name, action, str(log)) for action, log in zip(actions, logs, strict=True)
+        ]
+        await self.node.call(Errands.start, jobs)
+        return logs
+
+    async def outcome(self, log: Path) -> str:
+        await until(lambda: self.job(log) is None)
+        return await self.node.read(Errands.outcome, str(log))
+
+    async def run(self, function: Any, action: str = "") -> str:
+        return await self.outcome(*await self.start(function, action))
+
+    def job(self, log: Path) -> JobRecord | None:
+        reader = self.node.raft.state_machine().reader()
+        try:
+            return Jobs(reader).get(str(log))
+        finally:
+            reader.close()
+
+    async def job_when(self, log: Path, condition: Callable[[JobRecord], object]) -> JobRecord:
+        await until(lambda: (job := self.job(log)) is not None and condition(job))
+        job = self.job(log)
+        assert job is not None
+        return job
+
+    def problem(self, function: Any) -> str:
+        problems = self.node.raft.state_machine().problems
+        key = ProblemKind.FAILING_CODE, function.name, True
+        return "".join(p.text for p in problems if (p.kind, p.name, p.is_warning) == key)
+
+    @property
+    def scheduler(self) -> Any:
+        assert self.node._service is not None
+        return self.node._service._pipeline.scheduler
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def office(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Office]:
+    """At its end, the node stops while a thread hangs and a coroutine waits."""
+    directory = tmp_path_factory.mktemp("errands")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("RAFTIFY_SECRET", generate_secret())
+        node: Any = single(Errands, directory / "data")
+        await node.__aenter__()
+    office = Office(node, directory)
+    try:
+        await node.ready()
+        term = node.raft.metrics().term
+        yield office
+        assert node.raft.metrics().term == term
+        [thread] = await office.start(errands.errand, "hang")
+        [task] = await office.start(errands.async_errand, "await once")
+        await until(lambda: runs_in(thread) and runs_in(task))
+    finally:
+        await node.__aexit__(None, None, None)
+    assert task.with_suffix(".cancelled").exists()
+    assert not any(exists(pid) for log in office.logs for pid in runs_in(log))
+
+
+async def test_each_effect_keeps_one_child_until_it_is_idle(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logs = await office.start(errands.errand, "", "")
+    logs += await office.start(errands.async_errand, "")
+    assert [await office.outcome(log) for log in logs] == ["done"] * 3
+    assert await office.run(errands.errand) == "done"
+    first, second, other, later = (runs_in(log)[0] for log in office.logs[-4:])
+    assert first == second == later
+    assert len({first, other, os.getpid()}) == 3
+    monkeypatch.setattr(effects, "_IDLE_SECONDS", 0)
+    await until(lambda: not exists(first) and not exists(other))
+
+
+@pytest.mark.parametrize(
+    ("function", "action", "error"),
+    [
+        (errands.brief_errand, "hang", "TimeoutError: no result after 0.3 s"),
+        (errands.brief_errand, "hold the GIL", "its process was blocked"),
+        (errands.brief_errand, "crash", "its process has ended with the signal SIGKILL"),
+        (errands.brief_async_errand, "await once", "TimeoutError: no result after 0.3 s"),
+        (errands.brief_async_errand, "hang", "its process was blocked"),
+    ],
+    ids=["thread hangs", "GIL", "crash", "coroutine hangs", "coroutine blocks"],
+)
+async def test_a_bug_fails_only_its_job(
+    office: Office, caplog: pytest.LogCaptureFixture, function: Any, action: str, error: str
+) -> None:
+    """`brief_errand` has one place, which its next job needs."""
+    [log] = await office.start(function, action)
+    assert await office.run(errands.errand) == "done"
+    assert error in await office.outcome(log)
+    assert await office.run(function) == "done"
+    [pid] = runs_in(log)
+    await until(lambda: not exists(pid))
+    assert f"the effect {function.name} has" in office.problem(function)
+    if "blocked" in error:
+        errors = [record for record in caplog.records if record.levelno == logging.ERROR]
+        assert "act" in [record.funcName for record in errors]
+
+
+async def test_the_jobs_beside_a_crash_do_not_fail_and_then_run_alone(office: Office) -> None:
+    [innocent] = await office.start(errands.errand, "hang once")
+    await until(lambda: runs_in(innocent))
+    [guilty] = await office.start(errands.errand, "crash")
+    job = await office.job_when(innocent, lambda job: job.runs_alone)
+    assert job.failures == 0
+    assert await office.outcome(innocent) == "done"
+    job = await office.job_when(guilty, lambda job: job.failures)
+    assert job.attempts == job.failures + 1
+    await office.node.call(Errands.cancel, str(guilty))
+    assert runs_in(guilty)[0] == runs_in(innocent)[0]
+    assert runs_in(guilty)[1] != runs_in(innocent)[1]
+
+
+async def test_a_single_attempt_is_not_repeated_after_the_crash_of_another_job(
+    office: Office,
+) -> None:
+    [innocent] = await office.start(errands.single_errand, "hang once")
+    await until(lambda: runs_in(innocent))
+    await office.start(errands.single_errand, "crash")
+    assert "Another job can be the cause" in await office.outcome(innocent)
+    assert len(runs_in(innocent)) == 1
+
+
+async def test_a_job_behind_a_blocked_event_loop_keeps_its_single_attempt(office: Office) -> None:
+    guilty, behind = await office.start(errands.brief_async_errand, "hang", "")
+    assert "needs `def`" in await office.outcome(guilty)
+    assert await office.outcome(behind) == "done"
+    assert len(runs_in(behind)) == 1
+
+
+async def test_the_forks_for_crashing_jobs_are_delayed(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fork = Template.fork
+    times: list[float] = []
+
+    async def timed_fork(template: Template, kind: ChildKind) -> Child:
+        times.append(asyncio.get_running_loop().time())
+        return await fork(template, kind)
+
+    monkeypatch.setattr(Template, "fork", timed_fork)
+    logs = await office.start(errands.repeated_async_errand, *["crash"] * 4)
+    for log in logs:
+        assert "SIGKILL" in await office.outcome(log)
+    assert [len(runs_in(log)) for log in logs] == [2] * 4
+    # The first four forks are those of the shared children, with delays that double.
+    assert times[3] - times[0] >= (1 + 2 + 4) * effects._MIN_DELAY
+
+
+async def test_the_end_of_a_leadership_lets_a_thread_finish(office: Office) -> None:
+    [thread] = await office.start(errands.single_errand, "wait")
+    [task] = await office.start(errands.async_errand, "await once")
+    await until(lambda: runs_in(thread) and runs_in(task))
+    scheduler = office.scheduler
+    scheduler.cancel()
+    await until(lambda: not exists(runs_in(task)[0]))
+    assert task.with_suffix(".cancelled").exists()
+    assert +scheduler._effects.busy == {"single_errand": 1}
+    thread.with_suffix(".go").touch()
+    await until(lambda: not exists(runs_in(thread)[0]))
+    assert thread.with_suffix(".done").exists()
+    await until(lambda: not +scheduler._effects.busy)
+    scheduler.start(office.node.raft.metrics().term)
+    assert await office.outcome(task) == "done"
+
+
+async def test_jobs_wait_without_an_attempt_while_no_child_can_start(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fork = Template.fork
+    failures = []
+
+    async def failing_fork(template: Template, kind: ChildKind) -> Child:
+        if kind is not ChildKind.EFFECTS:
+            return await fork(template, kind)
+        failures.append(kind)
+        raise OSError(errno.EAGAIN, "no process")
+
+    await office.run(errands.single_errand, "crash")
+    with monkeypatch.context() as patch:
+        patch.setattr(Template, "fork", failing_fork)
+        [log] = await office.start(errands.single_errand, "")
+        await office.job_when(log, lambda job: "no process" in job.error)
+        revision = office.node.raft.state_machine().head.revision
+        await until(lambda: len(failures) > 3)
+        job = await office.job_when(log, lambda _: True)
+        assert (job.state, job.attempts) == (JobState.DELAYED, 0)
+        assert office.node.raft.state_machine().head.revision == revision
+        assert "effects wait" in str(office.node.raft.state_machine().problems)
+    assert await office.outcome(log) == "done"
+    assert "effects wait" not in str(office.node.raft.state_machine().problems)
+
+
+async def test_an_effect_can_use_a_client_with_the_secret(office: Office) -> None:
+    outcome = await office.run(errands.call_the_cluster, office.node.monitor.address)
+    assert outcome == "secret in a command: False"
+
+
+async def test_a_global_that_the_program_assigns_after_the_start_fails_the_attempt(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(effects, "_CODE_SECONDS", 0)
+    monkeypatch.setattr(effects, "_CODE_SHARE", float("inf"))
+    assert await office.run(errands.greet) == "hello"
+    with monkeypatch.context() as patch:
+        patch.setattr(errands, "GREETING", "good morning")
+        assert "errands.GREETING, which the running program" in await office.run(errands.greet)
+    assert await office.run(errands.greet) == "hello"
+
+
+@pytest.mark.long
+async def test_the_end_of_the_template_is_no_failure_of_a_job(office: Office) -> None:
+    [log] = await office.start(errands.errand, "hang once")
+    await until(lambda: runs_in(log))
+    status = Path(f"/proc/{runs_in(log)[0]}/stat").read_text()  # noqa: ASYNC240 - no disk
+    os.kill(int(status.rpartition(")")[2].split()[1]), signal.SIGKILL)
+    job = await office.job_when(log, lambda job: job.error)
+    assert (job.failures, job.runs_alone) == (0, False)
+    assert await office.outcome(log) == "done"
