@@ -85,8 +85,11 @@ def parse_stack(text: str) -> list[Frame]:
             Frame(_unescape(file), int(line), _unescape(function))
             for file, line, function in _FRAME_LINE.findall(block)
         ]
-        if frames:
-            stacks.append(frames if "most recent call last" in block else frames[::-1])
+        if "most recent call last" not in block:
+            frames.reverse()
+        # The main thread of a child begins in `python -c`, which is not the user's code.
+        if frames := [*dropwhile(lambda frame: frame.file == "<string>", frames)]:
+            stacks.append(frames)
     return next(filter(user_frame, stacks), stacks[0] if stacks else [])
 
 
