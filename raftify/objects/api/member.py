@@ -93,6 +93,8 @@ _STOP_TIMEOUT: Final = 1.0
 _RECORDS_LABEL: Final = "a read of records"
 _DICTS_LABEL: Final = "the check of the dicts that become tables"
 
+_CreateQueryRunners = Callable[[Replica, BackgroundTasks], ReadRunners[ChildQuery]]
+
 
 @dataclass(frozen=True, slots=True)
 class MemberEnvironment:
@@ -112,9 +114,7 @@ class MemberEnvironment:
     clocks: Callable[[], tuple[float, float]] = lambda: (time.time(), monotonic())
     create_thread: Callable[..., InterruptibleExecutor] = ThreadWorker
     create_runner: Callable[[Definition, Replica, Threads], Runner] = ThreadRunner
-    create_query_runners: Callable[[Replica, BackgroundTasks], ReadRunners[ChildQuery]] | None = (
-        None
-    )
+    create_query_runners: _CreateQueryRunners | None = None
     create_effects: Callable[[Definition, Replica, BackgroundTasks], EffectRunner] | None = None
     starts_jobs: bool = True
 
@@ -267,21 +267,26 @@ class MemberService:
                 self._query_error,
             )
         else:
-            label, limit = self._label_and_limit(data)
-            self._start_code(data, label, limit, future)
+            name, arguments = split_call(data)
+            label, limit = self._label_and_limit(name)
+            self._start_code(data, label, limit, future, arguments)
 
     def _start_code(
-        self, data: bytes, label: str, limit: float, future: asyncio.Future[bytes]
+        self,
+        data: bytes,
+        label: str,
+        limit: float,
+        future: asyncio.Future[bytes],
+        arguments: object = None,
     ) -> None:
         """Start `Queries.answer` where the code of the class runs: on a thread, or in a child."""
         if self._child_reads is None:
             function = partial(self._queries.answer, data)
-            self._reads.start(function, label, limit, future, self._query_error)
+            self._reads.start(function, label, limit, future, self._query_error, arguments)
         else:
             max_bytes = 0 if id(data) in self._own_queries else self._config.max_grpc_message_bytes
-            self._child_reads.start(
-                ChildQuery(data, max_bytes), label, limit, future, self._query_error
-            )
+            query = ChildQuery(data, max_bytes)
+            self._child_reads.start(query, label, limit, future, self._query_error, arguments)
 
     async def _refused_key(self) -> str:
         """Return the result of `ShapeView.refused_key` for the applied records."""
@@ -319,13 +324,9 @@ class MemberService:
             return error
         return NodeStopped(f"the node stopped during {label}")
 
-    def _label_and_limit(self, data: bytes) -> tuple[str, float]:
-        """Return the name of the query for errors, and its time limit in seconds.
-
-        Raises:
-            UnsupportedCommand: `data` is not a call.
-        """
-        method = self._definition.queries.get(split_call(data)[0])
+    def _label_and_limit(self, name: str) -> tuple[str, float]:
+        """Return the name of the query for errors, and its time limit in seconds."""
+        method = self._definition.queries.get(name)
         if method is None:
             return "a query", self._config.proposal_timeout
         return method.label, method.time_limit or self._config.proposal_timeout

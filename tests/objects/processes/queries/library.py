@@ -32,6 +32,8 @@ class Library(State):
         if runs:
             with Path(runs).open("a") as file:
                 file.write(f"{os.getpid()}\n")
+        if how == "nothing":
+            return
         if how == "hold the GIL":
             sum(range(10**15))
         elif how == "hang":

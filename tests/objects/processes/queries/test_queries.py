@@ -178,7 +178,8 @@ async def test_a_query_that_takes_all_memory_fails_alone(
 async def test_a_flood_of_a_hanging_query_delays_no_other_and_ends_with_its_callers(
     node: Node[Library], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    flood = [asyncio.ensure_future(node.read(Library.wait, str(tmp_path))) for _ in range(200)]
+    calls = (node.read(Library.wait, str(tmp_path), str(number)) for number in range(200))
+    flood = [*map(asyncio.ensure_future, calls)]
     await waiting_children(tmp_path, MAX_SLOW)
     for _ in range(20):
         assert await node.read(Library.get, "a") == b"first"
@@ -192,24 +193,28 @@ async def test_a_flood_of_a_hanging_query_delays_no_other_and_ends_with_its_call
     assert " in wait" in caplog.text
 
 
+@pytest.mark.parametrize("is_one_call", [False, True])
 async def test_a_flood_of_a_crashing_query_causes_few_forks(
-    node: Node[Library], forks: list[float], monkeypatch: pytest.MonkeyPatch
+    node: Node[Library], forks: list[float], monkeypatch: pytest.MonkeyPatch, is_one_call: bool
 ) -> None:
     reads = child_reads(node)
-    await until(lambda: not (reads._busy or reads._paused), 10)
+    await until(lambda: not (reads._busy or reads._guilty), 10)
     monkeypatch.setattr("raftify.objects.reads._PAUSE_SECONDS", 3600)
-    flood = [asyncio.ensure_future(node.read(Library.harm, "kill")) for _ in range(200)]
+    ways = ["kill" if is_one_call else f"exit {number}" for number in range(200)]
+    flood = [asyncio.ensure_future(node.read(Library.harm, how)) for how in ways]
     await asyncio.wait(flood, return_when=asyncio.FIRST_COMPLETED)
     for _ in range(20):
         assert await node.read(Library.get, "a") == b"first"
+    if is_one_call:
+        await node.read(Library.harm, "nothing")
     # On a busy machine, a crash can take more than 20 ms, so that further children begin.
-    assert sum(read.done() for read in flood) <= MAX_SLOW
-    assert len(forks) <= 2 * MAX_SLOW
+    assert sum(read.done() for read in flood) <= 1 + MAX_SLOW
+    assert len(forks) <= 2 * (1 + MAX_SLOW)
     for read in flood:
         read.cancel()
     await asyncio.gather(*flood, return_exceptions=True)
     await until(lambda: not reads._busy, 10)
-    reads._paused.clear()
+    reads._guilty.clear()
 
 
 async def test_a_slow_query_keeps_its_snapshot_and_its_extra_child_ends_later(
