@@ -73,7 +73,7 @@ from raftify.objects.prefixes import (
 )
 from raftify.objects.processes.queries import ChildQuery
 from raftify.objects.reads import Queries, ReadRunners, Reads, ThreadReadRunners
-from raftify.objects.state.context import Context
+from raftify.objects.state.context import QUERY_TIME_SHARE, Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import run_function
 from raftify.objects.store.pages import answer_page_query
@@ -327,9 +327,10 @@ class MemberService:
     def _label_and_limit(self, name: str) -> tuple[str, float]:
         """Return the name of the query for errors, and its time limit in seconds."""
         method = self._definition.queries.get(name)
+        default = QUERY_TIME_SHARE * self._config.proposal_timeout
         if method is None:
-            return "a query", self._config.proposal_timeout
-        return method.label, method.time_limit or self._config.proposal_timeout
+            return "a query", default
+        return method.label, method.time_limit or default
 
     async def read(
         self, function: Callable[[Reader, Context], R], label: str, time_limit: float

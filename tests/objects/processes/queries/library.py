@@ -59,5 +59,9 @@ class Library(State):
         return len(data)
 
     @query
+    def hang(self) -> None:
+        time.sleep(3600)
+
+    @query
     def zeros(self, size: int) -> bytes:
         return bytes(size)

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftify import Client, Node, QueryFailed
+from raftify import Client, Config, Node, QueryFailed
 from raftify.errors import CodeUnavailable
 from raftify.objects.processes import queries
 from raftify.objects.processes.channel import Channel
@@ -159,6 +159,14 @@ async def test_the_failure_is_a_result_so_no_client_repeats_it(
     """With `spread_reads`, a client would repeat an error of the member on the leader."""
     data = node._definition.queries["harm"].encode_call((how,), {})
     assert is_failure(await node.raft.query(data, timeout=60))
+
+
+async def test_the_default_time_limit_ends_before_the_default_timeout(
+    node: Node[Library], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node._origin._service, "_config", Config(proposal_timeout=0.2))
+    with pytest.raises(QueryFailed, match=r"time limit of 0\.1 s"):
+        await node.read(Library.hang)
 
 
 @pytest.mark.long  # it needs another template
