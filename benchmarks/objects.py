@@ -1,4 +1,4 @@
-"""Measure the commands of a `State` class, beside a hand-written state machine."""
+"""Measure the commands and queries of a `State` class, beside a hand-written state machine."""
 
 from __future__ import annotations
 
@@ -15,11 +15,12 @@ PROGRAMS = {
     machine: Program((sys.executable, "-m", "benchmarks.objects_node"), {"machine": machine})
     for machine in ("hand-written", "thread", "subprocess")
 }
-#: For each part: the command, whether the event loop is busy, and the note of its table.
+#: For each part: the method, whether the event loop is busy, and the note of its table.
 PARTS = {
     "counter": ("counter", False, "It adds 1 to a field."),
     "transfer": ("transfer", False, "It changes two dataclasses in a table, and a field."),
     "queue": ("queue", False, "It adds a record at the end of a table, and deletes the first one."),
+    "read": ("balance", False, "It is a linearizable query for one dataclass in a table."),
     "busy": (
         "transfer",
         True,
@@ -34,14 +35,14 @@ async def measure_part(run: Run, part: str, clusters: dict[str, Cluster], record
     title = f"A local {command}" + (" beside a busy event loop" if is_busy else "")
     table = run.results.table(title, f"{note} Each table has {records:,} records.")
     names = [*clusters]
+    load = "read_named" if part == "read" else "write_named"
+    arguments = [command] if part == "read" else [command, is_busy]
     for count in (64,) if run.arguments.quick else run.arguments.in_flight:
         rows = {name: f"{name}, {count:,} in flight" for name in names}
         for number in range(run.rounds * len(names)):
             name = names[(number + number // len(names)) % len(names)]  # each is the first once
             cluster = clusters[name]
-            values = await cluster.measure(
-                cluster.leader, "write_named", count, run.seconds, command, is_busy
-            )
+            values = await cluster.measure(cluster.leader, load, count, run.seconds, *arguments)
             table.record(rows[name], values)
         reference, *others = (table.rows[row][RATE] for row in rows.values())
         for name, rates in zip(names[1:], others, strict=True):

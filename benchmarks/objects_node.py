@@ -15,7 +15,7 @@ from typing import Any
 
 from benchmarks.load import Round, run_round
 from benchmarks.process import Setup, run_process, serve
-from raftify import AbstractStateMachine, Node, Raft, State, Table, command
+from raftify import AbstractStateMachine, Node, Raft, State, Table, command, query
 
 #: Seconds for which a busy program computes in each iteration of its event loop.
 BUSY_SECONDS = 0.001
@@ -62,6 +62,10 @@ class Bank(State):
         self.jobs[self.count] = 0
         return self.jobs.pop(next(iter(self.jobs)))
 
+    @query
+    def balance(self, name: str) -> int:
+        return self.accounts[name].balance
+
 
 class HandWrittenBank(AbstractStateMachine):
     """The same commands on objects in memory, with JSON, and without sessions or a rollback."""
@@ -74,6 +78,9 @@ class HandWrittenBank(AbstractStateMachine):
     def apply(self, data: bytes) -> bytes:
         name, *arguments = json.loads(data)
         return json.dumps(getattr(Bank, name).__wrapped__(self, *arguments)).encode()
+
+    def query(self, data: bytes) -> bytes:
+        return self.apply(data)
 
     def snapshot(self) -> bytes:
         accounts = {name: astuple(account) for name, account in self.accounts.items()}
@@ -106,7 +113,9 @@ def cpu_of_descendants(pid: int) -> float:
     return seconds
 
 
-async def serve_node(raft: Raft, call: Call, count: Callable[[], Awaitable[int]]) -> None:
+async def serve_node(
+    raft: Raft, call: Call, read: Call, count: Callable[[], Awaitable[int]]
+) -> None:
     size = 0
 
     def pick() -> str:
@@ -128,13 +137,16 @@ async def serve_node(raft: Raft, call: Call, count: Callable[[], Awaitable[int]]
         finally:
             busy.cancel()
 
+    async def read_named(in_flight: int, seconds: float, name: str) -> Round:
+        return await run_round(lambda _: read(name, pick()), None, in_flight, seconds)
+
     async def state() -> dict[str, object]:
         return {"leader": raft.is_leader(), "term": raft.metrics().term, "writes": await count()}
 
     async def cpu() -> float:
         return process_time() + cpu_of_descendants(os.getpid())
 
-    await serve(lambda _: call("counter"), cpu, fill, write_named, state)
+    await serve(lambda _: call("counter"), cpu, fill, write_named, read_named, state)
 
 
 async def run_node(setup: Setup) -> None:
@@ -149,6 +161,7 @@ async def run_node(setup: Setup) -> None:
             await serve_node(
                 raft,
                 lambda *call: raft.propose(json.dumps(call).encode()),
+                lambda *call: raft.query(json.dumps(call).encode()),
                 lambda: asyncio.sleep(0, machine.count),
             )
         return
@@ -158,6 +171,7 @@ async def run_node(setup: Setup) -> None:
         await serve_node(
             node.raft,
             lambda name, *arguments: node.call(getattr(Bank, name), *arguments),
+            lambda name, *arguments: node.read(getattr(Bank, name), *arguments),
             lambda: node.with_options(stale=True).read(lambda bank: bank.count),
         )
 
