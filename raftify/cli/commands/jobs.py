@@ -32,17 +32,20 @@ def add_jobs(commands: Commands) -> None:
     add("--limit", type=log_index, default=100, metavar="N", help="default: 100; 0 shows all")
     add("--stale", action="store_true", help="read the first member's state, without a leader")
     add_address(listing, timeout=_TIMEOUT, or_path=True)
-    for action, purpose in (
-        ("retry", "start dead letters again now, with all their attempts"),
-        ("drop", "delete dead letters"),
-        ("resume", "let the jobs run that a restore has paused"),
+    for action, purpose, function_help in (
+        ("retry", "start dead letters again now, with all their attempts", ""),
+        ("drop", "delete jobs that wait, run or are dead", "all jobs of this command or effect"),
+        ("pause", "start no further job, until `jobs resume`", "only this command or effect"),
+        ("resume", "end the pause of all jobs, or of one function", "this command or effect"),
     ):
         parser = add_command(group, action, purpose, _operate, changes=True)
-        parser.set_defaults(action=action)
+        parser.set_defaults(action=action, function=None)
         add_address(parser, timeout=_TIMEOUT)
-        if action != "resume":
+        if action in ("retry", "drop"):
             parser.add_argument("names", nargs="*", metavar="NAME", help="as in `jobs list`")
             parser.add_argument("--all", action="store_true", help="all dead letters")
+        if function_help:
+            parser.add_argument("--function", metavar="NAME", help=function_help)
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:

@@ -95,9 +95,11 @@ function showStatus({ healthy, has_leader, leader_id, members, problems }, time)
 }
 
 function showJobs(jobs) {
-  $("jobs").hidden = !(jobs?.waiting || jobs?.dead || jobs?.is_paused);
+  const functions = jobs?.paused_functions ?? [];
+  $("jobs").hidden = !(jobs?.waiting || jobs?.dead || jobs?.is_paused || functions.length);
   const counts = ["waiting", "late", "dead"].map((key) => `${number(jobs?.[key])} ${key}`);
-  setText($("jobs"), `Jobs: ${counts.join(", ")}${jobs?.is_paused ? ", paused" : ""}`);
+  const pauses = functions.length ? `; paused functions: ${functions.join(", ")}` : "";
+  setText($("jobs"), `Jobs: ${counts.join(", ")}${jobs?.is_paused ? ", paused" : ""}${pauses}`);
 }
 
 function showMembers({ members, problems }) {

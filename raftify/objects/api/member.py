@@ -57,7 +57,7 @@ from raftify.errors import (
 from raftify.errors.timeouts import timed_out
 from raftify.objects.api.caller import R, S, StateCaller
 from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRunner, EffectRuns
-from raftify.objects.jobs.operation import checked_step, report_jobs
+from raftify.objects.jobs.operation import checked_step, pause_at_start, report_jobs
 from raftify.objects.jobs.survival import SurvivalReports
 from raftify.objects.leader.clocks import MemberClocks
 from raftify.objects.leader.executor import MAX_ENTRY_BYTES
@@ -201,6 +201,10 @@ class MemberService:
         create_thread = partial(environment.create_thread, EFFECT_THREAD, computes=False)
         return EffectRuns(self._definition, create_thread, background, replica.warn)
 
+    def pause_jobs(self) -> None:
+        """Have the leader pause all jobs. Call this before the first `await` after the start."""
+        self._pipeline.scheduler.pause_first(pause_at_start(self._raft))
+
     async def wait_until_closed(self) -> None:
         """Wait for the end of the threads, which follows the stop of the node."""
         await self._closing
@@ -235,7 +239,10 @@ class MemberService:
         if data.startswith(ACCEPT_PREFIX):
             return self._shapes.accept(data, caller)
         if data.startswith(OPERATE_PREFIX):
-            return self._pipeline.submit(checked_step(data, caller))
+            step = checked_step(data, caller)
+            # The status must show a pause even before the first job.
+            self._raft.state_machine().has_used_jobs = True
+            return self._pipeline.submit(step)
         if data.startswith(PAGE_PREFIX):
             if not caller.is_administrator:
                 raise PermissionDenied("only an administrator can see the arguments of jobs")

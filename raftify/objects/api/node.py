@@ -58,6 +58,9 @@ class Node(Member[S]):
             of `state`. The start fails if a command reads a global that has another value there,
             for example because `main` has assigned it. Keep a value that changes in the state.
             The child does not inherit RAFTIFY_SECRET and RAFTIFY_SECRET_FILE.
+        pause_jobs: pause all timers and effects of the cluster at each start, like `raftify-cli
+            jobs pause`. This member starts no job before the pause is stored. `raftify-cli jobs
+            resume` ends it. Use this on all members if a job stops each leader.
         exit_on_failure: applies only to `lifespan`.
 
     Raises:
@@ -84,12 +87,14 @@ class Node(Member[S]):
         insecure: bool = False,
         config: Config | None = None,
         subprocess: bool = False,
+        pause_jobs: bool = False,
         exit_on_failure: bool = True,
     ) -> None:
         super().__init__(state, with_arguments(config, secret, insecure=insecure))
         self._definition.check_thread()
         seed_generators(self._definition)
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
+        self._pause_jobs = check_bool("pause_jobs", pause_jobs)
         self._data_dir = user_path("data_dir", data_dir)
         #: Describes the class for a child process. None if commands run on a thread.
         self._code = ClassCode(self._definition) if check_bool("subprocess", subprocess) else None
@@ -172,6 +177,8 @@ class Node(Member[S]):
                 )
             async with self._open(replica) as raft:
                 service = self._attach(raft, environment, logger)
+                if self._pause_jobs:
+                    service.pause_jobs()
                 self._monitor.follow(raft.monitor)
                 yield
         finally:

@@ -1,13 +1,15 @@
 """Runs timers, periodic commands and effects, and remembers idempotency keys (decision 39).
 
-    scheduler.py    on the leader's event loop: asks for the jobs that are due, and starts them
-    effect_runs.py  runs the attempts of effects
-    survival.py     reports that a term has ended for another reason than a job
-    steps.py        in the executor: the transactions that begin and end attempts
-    claims.py       in the executor: the step that finds the due jobs
-    attempts.py     in the executor: when a job is repeated, and when it becomes a dead letter
-    idempotency.py  in the executor: calls with a key
-    operation.py    the numbers and problems for `status`, and the request of `raftify-cli jobs`
+    scheduler.py      on the leader's event loop: asks for the jobs that are due, and starts them
+    effect_runs.py    runs the attempts of effects
+    survival.py       reports that a term has ended for another reason than a job
+    steps.py          in the executor: the transactions that begin and end attempts
+    claims.py         in the executor: the step that finds the due jobs
+    attempts.py       in the executor: when a job is repeated, or becomes a dead letter
+    backoff.py        in the executor: pauses the timers of a command that hangs or crashes
+    interventions.py  in the executor: the step that retries, drops, pauses or resumes jobs
+    idempotency.py    in the executor: calls with a key
+    operation.py      the numbers and problems for `status`, and the request of `raftify-cli jobs`
 
 A timer is a command that runs later. An effect is a function that runs outside of a transaction,
 and can use the network. Both are called jobs. `state/jobs/scheduling.py` creates the jobs, and

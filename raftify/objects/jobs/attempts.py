@@ -22,9 +22,9 @@ succeeds, and A crashes a third leader, and becomes a dead letter.
 Invariants:
 
 - An attempt counts against a job only if the job can have caused its end. It does not count if the
-  leader has survived it, or if the storage quota has refused its changes. The failure of a timer
-  does not count while the clock is not set. The exception is the `attempts` of an effect, which
-  limits all its runs: an interrupted one can have happened, too.
+  leader has survived it, if a pause has prevented it, or if the storage quota has refused its
+  changes. The failure of a timer does not count while the clock is not set. The exception is the
+  `attempts` of an effect, which limits all its runs: an interrupted one can have happened, too.
 """
 
 from __future__ import annotations
@@ -153,11 +153,18 @@ class Attempts:
         return job.unfinished + len(self.counted_terms(job))
 
     def wait_for_time(self, job: JobRecord, **values: object) -> None:
-        """Return a job to its queue, because the clock has gone back behind its `time`."""
+        """Return a job to the queue for its `time`, for example after a step back of the clock."""
         self.change(job, state=JobState.WAITING, **values)
         if job.delay_end is not None:
             # A sweep has skipped this job during its attempt, so the next claim needs another one.
             self.jobs.note_delay(job.time - job.delay_end)
+
+    def release(self, job: JobRecord) -> None:
+        """Return a claimed timer to its queue without running it. It gets its attempt back."""
+        if job.time:
+            self.wait_for_time(job, attempts=job.attempts - 1)
+        else:  # the time 0 puts it before the timers that were not claimed
+            self.change(job, state=JobState.DELAYED, retry_at=0.0, attempts=job.attempts - 1)
 
     def fail(
         self, job: JobRecord, error: str, *, is_unfinished: bool = False, place: str = ""
@@ -183,26 +190,35 @@ class Attempts:
 
         An effect whose `then` accepts an `EffectFailure` becomes a timer for that command instead.
         """
-        method = self._definition.commands.get(job.command)
         # The command can store this text or show it to a customer, so it has no place.
-        failure = EffectFailure(error, job.key)
+        text_for_command = error
         error = with_place(error, place)
-        if job.effect and method is not None and method.accepts_first(failure):
-            try:
-                call = method.with_first(job.call, failure)
-            except RaftifyError as other:
-                error = short_line(f"{error}; {other}")
-            else:
+        try:
+            if self.pass_failure(job, text_for_command):
                 self.outcome.job_failure = self.outcome.job_failure or (
                     f"the job {job.name!r} of `{job.effect}` has failed in its last attempt, so "
                     f"`{job.command}` gets an EffectFailure: {error}"
                 )
-                self.pass_outcome(job, call)
                 return
+        except RaftifyError as other:
+            error = short_line(f"{error}; {other}")
         # Only a periodic command uses the pause: its next period replaces the dead letter.
         doublings = min(self.unfinished(job) - MAX_UNFINISHED, 32)
         pause = min(_FIRST_PAUSE * 2.0**doublings, _MAX_PAUSE) if is_unfinished else 0.0
         self.change(job, state=JobState.DEAD, retry_at=self.elapsed + pause, error=error)
+
+    def pass_failure(self, job: JobRecord, error: str) -> bool:
+        """Like `pass_outcome`, with an `EffectFailure`. Return False unless a `then` accepts it.
+
+        Raises:
+            RaftifyError: the stored arguments do not match the command.
+        """
+        method = self._definition.commands.get(job.command)
+        failure = EffectFailure(error, job.key)
+        if not job.effect or method is None or not method.accepts_first(failure):
+            return False
+        self.pass_outcome(job, method.with_first(job.call, failure))
+        return True
 
     def pass_outcome(self, job: JobRecord, call: bytes) -> None:
         """Replace an effect by a timer for its `then`, which is due at once.

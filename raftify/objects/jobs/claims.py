@@ -2,6 +2,11 @@
 
 `steps.py` describes the steps, and `attempts.py` the limits of the attempts.
 
+A claim reads only the queues of functions that are not paused. It merges those of the commands, so
+that timers run in the order of their times. A command with a `Backoff` gets a single timer, in a
+claim without other timers (`backoff.py`). These trials and the other timers have priority in turn,
+so several broken commands cannot starve the healthy ones, nor the other way round.
+
 A delay ends at a `time` on the wall clock, so that an outage counts. But a delay of 20 s that began
 on a clock ten years ahead would last ten years. So the job also stores its end in elapsed time.
 After a step back of more than `MAX_SKEW`, the claims *sweep* the jobs, a limited number at a time.
@@ -11,8 +16,8 @@ new `time` would be early if the step back was the error. A job for a `datetime`
 Invariants:
 
 - No effect runs before `has_begun` of its job is committed, so `cancel` can rely on that field.
-- A job never starts before its `time` on the leader's wall clock, and none is claimed while the
-  jobs are paused after a restore. A corrected delay never starts before its end in elapsed time.
+- A job never starts before its `time` on the leader's wall clock, and none is claimed while it is
+  paused. A corrected delay never starts before its end in elapsed time.
 - A periodic command has at most one job, and runs once for any number of missed periods. The next
   period replaces its dead letter. After unfinished attempts, it does so only after a pause, which
   doubles with each further one, and the new job ends at its first unfinished attempt.
@@ -28,6 +33,7 @@ from msgspec import Struct, msgpack, structs
 
 from raftify.concurrency.wall_clock import FIRST_SET_TIME, MAX_SKEW
 from raftify.objects.jobs.attempts import MAX_UNFINISHED, Attempts, has_used_attempts, limits_of
+from raftify.objects.jobs.backoff import end_old_backoffs
 from raftify.objects.jobs.idempotency import expire_keys
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
@@ -37,7 +43,10 @@ from raftify.objects.store.jobs import (
     DelayClock,
     JobRecord,
     JobState,
+    PauseCause,
+    Pauses,
     Period,
+    Queues,
     decode_job,
 )
 
@@ -66,12 +75,14 @@ class Claim(Struct, array_like=True, tag=True):
             lost, even if its `retry_at` has passed.
         suspects: the names of those running jobs that have had unfinished attempts, by their keys.
         term: the term of this leader.
+        prefers_trial: the trial of a `Backoff` goes before the other timers that are due.
     """
 
     busy: dict[str, int] = {}
     running: set[str] = set()
     suspects: dict[str, str] = {}
     term: int = 0
+    prefers_trial: bool = False
 
 
 class Claimed(Struct, array_like=True):
@@ -124,7 +135,10 @@ class Claimer:
         )
         expired, claimed.next_elapsed = expire_keys(self._attempts.view, self._elapsed)
         self._jobs.records |= expired.records
-        if self._jobs.is_paused():
+        backoff_end = end_old_backoffs(self._jobs, self._elapsed)
+        claimed.next_elapsed = min(claimed.next_elapsed, backoff_end)
+        pauses = self._jobs.pauses()
+        if pauses.of_all is not None:
             return claimed
         self._attempts.term = step.term
         suspects = filter(None, (self._jobs.find(name, key) for key, name in step.suspects.items()))
@@ -135,13 +149,14 @@ class Claimer:
             self._sweep_delays(claimed)
             self._start_periods(claimed)
         self._attempts.flush()
-        # "" selects the timers, which have no limit of concurrency.
-        for effect in ("", *self._jobs.effects()):
-            free = limits_of(effect).concurrency - step.busy.get(effect, 0) if effect else math.inf
+        self._claim_timers(step, pauses, claimed)
+        for effect in self._jobs.effects():
+            queues = Queues(effect, is_effect=True)
+            free = limits_of(effect).concurrency - step.busy.get(effect, 0)
             # An effect at its limit needs no time for the next `Claim`: the end of one of its calls
             # wakes the scheduler.
-            if free > 0:
-                self._claim_from_queue(effect, min(free, _CLAIM_JOBS), step.running, claimed)
+            if free > 0 and pauses.cause_for(queues) is None:
+                self._claim_jobs([queues], min(free, _CLAIM_JOBS), step.running, claimed)
         return claimed
 
     def _sweep_delays(self, claimed: Claimed) -> None:
@@ -210,15 +225,41 @@ class Claimer:
         interval = 0.0 if isinstance(every, Cron) else every.total_seconds()
         return Period(start, next_time(every, start), cron, interval)
 
-    def _claim_from_queue(
-        self, effect: str, free: float, running: set[str], claimed: Claimed
+    def _claim_timers(self, step: Claim, pauses: Pauses, claimed: Claimed) -> None:
+        """Begin the attempts of timers that are not paused, or that of one trial."""
+        if step.prefers_trial and self._claim_trial(step, pauses, claimed):
+            return
+        commands = map(Queues, self._jobs.commands())
+        unpaused = [queues for queues in commands if pauses.cause_for(queues) is None]
+        self._claim_jobs(unpaused, _CLAIM_JOBS, step.running, claimed)
+        # After each claim of timers, the next one follows at once. So no trial is forgotten.
+        if not step.prefers_trial and not claimed.jobs:
+            self._claim_trial(step, pauses, claimed)
+
+    def _claim_trial(self, step: Claim, pauses: Pauses, claimed: Claimed) -> bool:
+        """Begin one timer of the command whose pause has ended first. Return False without one."""
+        for command, backoff in sorted(pauses.backoffs.items(), key=lambda item: item[1].until):
+            if pauses.cause_for(Queues(command)) is not PauseCause.FAILURE:
+                continue
+            if backoff.until > self._elapsed:
+                claimed.next_elapsed = min(claimed.next_elapsed, backoff.until)
+                break
+            self._claim_jobs([Queues(command)], 1, step.running, claimed)
+            if claimed.jobs:
+                backoff.trial = claimed.jobs[0].key
+                self._jobs.set_pauses(pauses)
+                return True
+        return False
+
+    def _claim_jobs(
+        self, queues: list[Queues], free: int, running: set[str], claimed: Claimed
     ) -> None:
         """Begin the attempts of up to `free` due timers, or due jobs of one effect."""
-        taken = 0.0
-        for job in self._due_jobs(effect, running, claimed):
+        taken = 0
+        for job in self._due_jobs(queues, running, claimed):
             # Any timer of a lost claim can have stopped the leader. So each one is now claimed
             # without other timers. If it stops the leader again, the others lose no attempt.
-            is_suspect = not effect and self._attempts.unfinished(job) > 0
+            is_suspect = not job.effect and self._attempts.unfinished(job) > 0
             if taken >= free or self._claimed_bytes > _CLAIM_BYTES or (is_suspect and taken):
                 claimed.next_time = 0.0
                 return
@@ -232,13 +273,15 @@ class Claimer:
             else:
                 claimed.next_time = 0.0
 
-    def _due_jobs(self, effect: str, running: set[str], claimed: Claimed) -> Iterator[JobRecord]:
+    def _due_jobs(
+        self, queues: list[Queues], running: set[str], claimed: Claimed
+    ) -> Iterator[JobRecord]:
         """Yield the due jobs: first those that wait for `retry_at`, then those with a `time`.
 
         The time of the first job that is not due is noted in `claimed`.
         """
         retries = 0
-        for time, name in self._jobs.queue(effect, is_retry=True):
+        for time, name in self._jobs.queue(queues, is_retry=True):
             if time > self._elapsed:
                 claimed.next_elapsed = min(claimed.next_elapsed, time)
                 break
@@ -251,7 +294,7 @@ class Claimer:
                 if (retries := retries + 1) == _CLAIM_JOBS // 2:
                     claimed.next_time = 0.0
                     break
-        for time, name in self._jobs.queue(effect, is_retry=False):
+        for time, name in self._jobs.queue(queues, is_retry=False):
             if time > self._now:
                 claimed.next_time = min(claimed.next_time, time)
                 break

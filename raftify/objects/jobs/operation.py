@@ -1,69 +1,107 @@
 """What an operator sees of the jobs, and the request with which an operator changes them.
 
 A job, which is a timer or an effect, has no caller that would see its failure. So if the program
-uses jobs, `report_jobs` counts the stored jobs about once a second on each member. It puts three
+uses jobs, `report_jobs` counts the stored jobs about once a second on each member. It puts these
 numbers into the node's report, from which `status` and the metrics take them:
 
 - Waiting jobs: all jobs except the dead letters. This number includes the running jobs.
-- Late jobs: they have been due for `_LATE_SECONDS`, and are not running. Only the leader counts
-  them. Paused jobs also count as late.
+- Late jobs: they have been due for `_LATE_SECONDS`, and are not running effects. Only the leader
+  counts them. They include the jobs that wait because all jobs are paused, but not those of a
+  paused function.
 - Dead letters: jobs that have failed finally, and wait for an operator.
+- Whether all jobs are paused, and which functions are paused.
 
-It also reports four problems:
+It also reports these problems:
 
-- Jobs exist, and are paused after a restore.
+- All jobs are paused. After a restore, this is reported only if there are jobs, and is no warning.
+- An operator has paused functions.
+- Timers of a command are paused, because one has hung or crashed (`backoff.py`).
 - There are dead letters.
-- There are late jobs. This problem is not reported while the jobs are paused.
+- There are late jobs. This problem is not reported while all jobs are paused.
 - Jobs need a command or an effect that the release of this member lacks.
 
-Only the leader reports the first three, because they concern the whole cluster. Each member reports
-the last one, so that the operator learns it before this member becomes leader.
+Each member reports the last one, so that the operator learns it before this member becomes leader.
+Only the leader reports the others, because they concern the whole cluster.
 
-`raftify-cli jobs` sends `operate_request` to retry or drop a dead letter, or to resume the jobs.
-`checked_step` admits it only from an administrator, and the executor runs it as a transaction
-(`steps.py`). A former leader sends its report in the same way (`survival.py`). `raftify-cli jobs
-list` does not use this module: it reads pages of records.
+`raftify-cli jobs` sends `operate_request` to retry, drop, pause or resume jobs. `checked_step`
+admits it only from an administrator, and the executor runs it as a transaction
+(`interventions.py`). A member with `pause_jobs` sends the same request at its start, and a former
+leader sends its report in this way (`survival.py`). `raftify-cli jobs list` does not use this
+module: it reads pages of records.
 """
 
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from msgspec import MsgspecError, msgpack
+from msgspec import MsgspecError, msgpack, structs
 
 from raftify.errors import PermissionDenied, RaftifyError, Rejected
-from raftify.objects.jobs.steps import Operate, Survived
+from raftify.objects.jobs.interventions import Operate
+from raftify.objects.jobs.steps import Survived
 from raftify.objects.prefixes import OPERATE_PREFIX
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
-from raftify.objects.store.jobs import MAX_NAME_BYTES, Jobs
+from raftify.objects.store.jobs import (
+    MAX_NAME_BYTES,
+    PERIODIC_PREFIX,
+    Jobs,
+    PauseCause,
+    Pauses,
+    Queues,
+)
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 from raftify.raft.service import Caller
 from raftify.raft.wire.problem import Problem, ProblemKind
 
-#: A job is late if it has been due for these seconds, and has not started.
+#: A job is late if it has been due for these seconds.
 _LATE_SECONDS: Final = 5.0
 #: The count of late jobs stops at this number, because each one costs a read.
 _MAX_LATE: Final = 1000
 #: Seconds between two counts.
 _INTERVAL: Final = 1.0
+#: Seconds until a failed request for the pause at the start is sent again.
+_RETRY_DELAY: Final = 0.5
+#: A problem names at most this number of paused functions, and the counts this number.
+_MAX_NAMES: Final = 10
+_MAX_COUNTED_PAUSES: Final = 200
 
 _decode_request: Final = msgpack.Decoder(Operate | Survived).decode
 
-_PAUSED: Final = (
-    "jobs are paused after a restore, so no timer, periodic command or effect runs. Unless this is "
-    "a drill, run `raftify-cli jobs resume ADDR`"
+#: The texts of the problems about pauses, by cause. `raftify-cli jobs` prints them, too.
+_ALL_PAUSED: Final = {
+    PauseCause.RESTORE: (
+        "jobs are paused after a restore, so no timer, periodic command or effect runs. Unless "
+        "this is a drill, run `raftify-cli jobs resume ADDR`"
+    ),
+    PauseCause.OPERATOR: (
+        "jobs are paused by an operator, so no timer, periodic command or effect starts. "
+        "`raftify-cli jobs resume ADDR` ends the pause"
+    ),
+    PauseCause.START: (
+        "jobs are paused, because a member has started with `--pause-jobs` or `pause_jobs`. "
+        "`raftify-cli jobs resume ADDR` ends the pause. Remove the option before the next start"
+    ),
+}
+_FUNCTIONS_PAUSED: Final = (
+    "jobs are paused by an operator for {}. `raftify-cli jobs resume ADDR --function NAME` ends "
+    "such a pause"
+)
+_BACKOFFS: Final = (
+    "timers are paused for {}, because one has exceeded its time limit or lost its process: see "
+    "the leader's log. After the pause, a single timer runs, and its success ends this problem"
 )
 _DEAD: Final = "dead letters wait for an operator ({:,}): see `raftify-cli jobs list ADDR`"
 _LATE: Final = (
-    f"jobs are more than {_LATE_SECONDS:g} s late (at least {{:,}}): check the load of the leader, "
-    "and the `concurrency` of the effects"
+    f"jobs are more than {_LATE_SECONDS:g} s late (at least {{:,}}), most of them of `{{}}`: check "
+    "the load of the leader, slow timers, and the `concurrency` of the effects"
 )
 _MISSING: Final = (
     "this release lacks {}. These jobs fail while this member leads: keep the code until they have "
@@ -79,14 +117,49 @@ def operate_request(step: Operate | Survived) -> bytes:
 def checked_step(request: bytes, caller: Caller) -> Operate | Survived:
     """Return the step of an `operate_request`, or raise PermissionDenied or Rejected."""
     if not caller.is_administrator:
-        raise PermissionDenied("only an administrator can retry, drop or resume jobs")
+        raise PermissionDenied("only an administrator can retry, drop, pause or resume jobs")
     try:
         step: Operate | Survived = _decode_request(request[len(OPERATE_PREFIX) :])
     except (MsgspecError, ValueError, RecursionError) as error:
         raise Rejected(f"invalid request for jobs: {error}") from None
-    if isinstance(step, Operate) and len(step.name.encode()) > MAX_NAME_BYTES:
-        raise Rejected(f"the name of a job has at most {MAX_NAME_BYTES} bytes")
+    if isinstance(step, Operate):
+        # The name of a periodic command's job has a prefix.
+        name = step.name.removeprefix(PERIODIC_PREFIX)
+        if max(len(name.encode()), len(step.function.encode())) > MAX_NAME_BYTES:
+            raise Rejected(f"the name of a job or a function has at most {MAX_NAME_BYTES} bytes")
+        if "\0" in step.function:
+            raise Rejected("the name of a function has no zero byte")
     return step
+
+
+async def pause_at_start(raft: Raft[Replica]) -> None:
+    """Ask the leader to pause all jobs. Repeat this until it is stored, or the node stops."""
+    request = operate_request(Operate("pause", is_start=True))
+    while True:
+        try:
+            await raft.request(request)
+        except RaftifyError:
+            if raft.metrics().has_ended:
+                return
+            await asyncio.sleep(_RETRY_DELAY)
+        else:
+            return
+
+
+def describe_pauses(pauses: Pauses) -> dict[str, str]:
+    """Return a text for each kind of pause, by its `Problem.name`. It is "" without that pause."""
+    functions = [f"`{name}`" for name in pauses.functions]
+    backoffs = [f"`{name}` ({each.seconds:g} s)" for name, each in pauses.backoffs.items()]
+    return {
+        "": _ALL_PAUSED[pauses.of_all] if pauses.of_all else "",
+        "functions": _FUNCTIONS_PAUSED.format(_listed(functions)) if functions else "",
+        "timers": _BACKOFFS.format(_listed(backoffs)) if backoffs else "",
+    }
+
+
+def _listed(items: list[str]) -> str:
+    further = len(items) - _MAX_NAMES
+    return ", ".join(items[:_MAX_NAMES]) + (f" and {further} more" if further > 0 else "")
 
 
 class _Summary(NamedTuple):
@@ -94,14 +167,15 @@ class _Summary(NamedTuple):
 
     Attributes:
         waiting: the number of the jobs that wait or run.
+        late: the numbers of the late jobs, by function.
         missing: names the commands and effects that jobs need, and that this release lacks.
     """
 
-    waiting: int = 0
-    dead: int = 0
-    late: int = 0
-    is_paused: bool = False
-    missing: str = ""
+    waiting: int
+    dead: int
+    late: Counter[str]
+    pauses: Pauses
+    missing: str
 
 
 async def report_jobs(
@@ -117,7 +191,7 @@ async def report_jobs(
         read: runs a function on the stored records, on a thread.
     """
     replica = raft.state_machine()
-    _publish(replica, _Summary(), is_leader=False)
+    _publish(replica, _Summary(0, 0, Counter(), Pauses(), ""), is_leader=False)
     while True:
         if replica.has_used_jobs or definition.periods:
             is_leader = raft.is_leader()
@@ -141,25 +215,49 @@ def _summarize(definition: Definition, now: tuple[float, float] | None, view: Re
         for name, count in used.items()
         if name not in known
     ]
-    late = jobs.count_due(now[0] - _LATE_SECONDS, now[1] - _LATE_SECONDS, _MAX_LATE) if now else 0
+    pauses = jobs.pauses()
     # Each restore pauses the jobs. If the program has none, the operator need not resume them.
-    is_paused = jobs.is_paused() and bool(waiting or definition.periods)
-    return _Summary(waiting, dead, late, is_paused, ", ".join(missing[:5]))
+    if pauses.of_all is PauseCause.RESTORE and not (waiting or definition.periods):
+        pauses.of_all = None
+    late = _count_late(jobs, pauses, *now) if now else Counter()
+    return _Summary(waiting, dead, late, pauses, ", ".join(missing[:5]))
+
+
+def _count_late(jobs: Jobs, pauses: Pauses, time: float, elapsed: float) -> Counter[str]:
+    """Count the late jobs of each function, except those of paused functions."""
+    of_functions = structs.replace(pauses, of_all=None)
+    effects = (Queues(name, is_effect=True) for name in jobs.effects())
+    late = Counter[str]()
+    for queues in (*map(Queues, jobs.commands()), *effects):
+        if of_functions.cause_for(queues) is None:
+            ends = time - _LATE_SECONDS, elapsed - _LATE_SECONDS
+            late[queues.function] += jobs.count_late(queues, *ends, _MAX_LATE - late.total())
+    return +late
 
 
 def _publish(replica: Replica, summary: _Summary, *, is_leader: bool) -> None:
     """Put the counts and the problems into the node's report, and end the solved problems."""
-    waiting, dead, late, is_paused, missing = summary
+    waiting, dead, late, pauses, missing = summary
+    causes = dict.fromkeys(pauses.backoffs, PauseCause.FAILURE)
+    causes |= dict.fromkeys(pauses.functions, PauseCause.OPERATOR)
     replica.reported_counts = {
         "jobs_waiting": waiting,
-        "jobs_late": late,
+        "jobs_late": late.total(),
         "jobs_dead": dead,
-        "jobs_paused": int(is_paused),
+        "jobs_paused": int(pauses.of_all is not None),
+        **{
+            f"jobs_function_paused/{cause}/{function}": 1
+            for function, cause in [*causes.items()][:_MAX_COUNTED_PAUSES]
+        },
     }
-    for kind, applies, text, is_warning in (
-        (ProblemKind.PAUSED_JOBS, is_leader and is_paused, _PAUSED, False),
-        (ProblemKind.DEAD_LETTERS, is_leader and dead, _DEAD.format(dead), True),
-        (ProblemKind.LATE_JOBS, late and not is_paused, _LATE.format(late), True),
-        (ProblemKind.CODE_OF_JOBS, missing, _MISSING.format(missing), True),
+    for name, text in describe_pauses(pauses if is_leader else Pauses()).items():
+        # An operator can pause the jobs to deploy a correction, which needs a healthy cluster.
+        is_warning = bool(name) or pauses.of_all is not PauseCause.RESTORE
+        replica.set_problem(Problem(ProblemKind.PAUSED_JOBS, text, is_warning, name=name))
+    latest = max(late, key=late.__getitem__, default="")
+    for kind, applies, text in (
+        (ProblemKind.DEAD_LETTERS, is_leader and dead, _DEAD.format(dead)),
+        (ProblemKind.LATE_JOBS, late and not pauses.of_all, _LATE.format(late.total(), latest)),
+        (ProblemKind.CODE_OF_JOBS, missing, _MISSING.format(missing)),
     ):
-        replica.set_problem(Problem(kind, text if applies else "", is_warning))
+        replica.set_problem(Problem(kind, text if applies else "", is_warning=True))

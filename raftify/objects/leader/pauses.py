@@ -17,7 +17,7 @@ Invariants:
 
 - A pause applies to all commands that have failed recently. Otherwise two of them could alternate.
 - A pause only delays calls. It fails none, and it is not stored.
-- Timers are not counted here. They have a stored pause (`jobs/attempts.py`).
+- Timers are not counted here. They have a stored pause (`jobs/backoff.py`).
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ A `PageRequest` selects one of three things:
 - With `field`: a range of the records of this field of the `State` class.
 - Without `field`: the number of records of each table. An empty table can be missing.
 - With `has_jobs`: the timers and effects, first the dead letters and then the queues (`jobs.py`).
-  This request ignores `field`, `high` and `reverse`. The response also says whether the jobs are
+  This request ignores `field`, `high` and `reverse`. The response also says which jobs are
   paused, and has the periods of the periodic commands.
 
 `answer_page_query` returns a `RecordPage`: up to 1,000 encoded records or about 256 KiB. Each page
@@ -27,11 +27,11 @@ from __future__ import annotations
 
 from typing import Annotated, Final
 
-from msgspec import Meta, MsgspecError, Struct, msgpack, structs
+from msgspec import Meta, MsgspecError, Struct, field, msgpack, structs
 
 from raftify.errors import QueryFailed
 from raftify.objects.prefixes import PAGE_PREFIX
-from raftify.objects.store.jobs import Jobs, Period, decode_job
+from raftify.objects.store.jobs import Jobs, Pauses, Period, decode_job
 from raftify.objects.store.records import COUNT, SHAPE, Reader, after_prefix, field_prefix
 
 MAX_PAGE_RECORDS: Final = 1000
@@ -65,14 +65,14 @@ class RecordPage(Struct):
 
     Attributes:
         has_more: the range has further records.
-        are_jobs_paused, periods: are set only for a request with `has_jobs`.
+        pauses, periods: are set only for a request with `has_jobs`.
         hides_arguments: the jobs lack their arguments and errors.
     """
 
     shape: bytes | None
     records: list[tuple[bytes, bytes]] = []
     has_more: bool = False
-    are_jobs_paused: bool = False
+    pauses: Pauses = field(default_factory=Pauses)
     periods: dict[str, Period] = {}
     hides_arguments: bool = False
 
@@ -102,7 +102,7 @@ def answer_page_query(reader: Reader, data: bytes, *, is_administrator: bool = F
         if not is_administrator:
             page.hides_arguments = True
             records = ((place, _without_arguments(job)) for place, job in records)
-        page.are_jobs_paused = jobs.is_paused()
+        page.pauses = jobs.pauses()
         page.periods = {name: period for name, period in jobs.periods().items() if period.end}
     else:
         records = reader.scan(prefix + request.low, high, reverse=request.reverse)

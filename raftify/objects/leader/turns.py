@@ -1,0 +1,109 @@
+"""Turns: decides the order of requests and steps, so that slow timers cannot starve the callers.
+
+One executor runs the requests of callers and the steps of jobs. A batch can end before its last
+request, so the steps and the requests alternate at its beginning. That is not enough if timers are
+slow. A result is sent only after its whole batch, so a caller could wait for three slow timers,
+and an operator's request would wait behind all claimed timers.
+
+So steps that run no code of the class go before the timers: the request of an operator, the end of
+an effect, and the failure of a timer. And after a slow step, the timers *rest*. They wait for a
+quarter of the time of that step, and until all requests have been executed that were waiting at its
+end. The rest gives a caller time for several calls in a row, for example to open its session first.
+
+For example, 100 timers take 4.9 s each. A call that arrives during the first one is executed after
+it, in a batch without timers. The second timer begins 1.2 s after the end of the first.
+
+Invariants:
+
+- The runs of timers and the claims keep their order, so a claim follows the runs of the last one.
+- Between two slow steps, each request that has waited for the first one is executed.
+- Requests that arrive after a slow step do not prolong the rest, so callers cannot starve timers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+from raftify.objects.leader.executor import Request
+
+#: A step is slow if its batch has taken more than these seconds.
+_SLOW_SECONDS: Final = 0.1
+#: The timers rest for this share of the time of a slow step, but at most for these seconds.
+_REST_SHARE: Final = 0.25
+_MAX_REST: Final = 5.0
+
+#: A request or a step, with the future of its result.
+Call = tuple[asyncio.Future[bytes], Request]
+
+
+class Turns:
+    """Selects the steps for each batch. Use it on the event loop.
+
+    Args:
+        steps: the pipeline's queue of steps.
+        on_ready: is called at the end of a rest.
+    """
+
+    def __init__(self, steps: deque[Call], on_ready: Callable[[], None]) -> None:
+        self._steps = steps
+        self._on_ready = on_ready
+        self._are_steps_first = False
+        #: Is set during a rest, and ends it.
+        self._rest: asyncio.TimerHandle | None = None
+        #: The end of the last slow step, on the clock of `Request.monotonic`.
+        self._slow_end = -math.inf
+
+    def close(self) -> None:
+        if self._rest is not None:
+            self._rest.cancel()
+
+    def has_steps(self) -> bool:
+        """Return True if a queued step need not wait for the end of a rest."""
+        if self._rest is None:
+            return bool(self._steps)
+        return not all(map(_waits_for_rest, self._steps))
+
+    def add_steps(self, calls: list[Call]) -> list[Call]:
+        """Return the next batch: the requests `calls`, and the steps that have their turn."""
+        timers = [call for call in self._steps if _waits_for_rest(call)]
+        steps = [call for call in self._steps if not _waits_for_rest(call)]
+        self._steps.clear()
+        has_waited = any(request.monotonic < self._slow_end for _, request in (*calls[:1], *steps))
+        if self._rest is not None or has_waited:
+            self._steps.extend(timers)
+        else:
+            steps += timers
+        self._are_steps_first = not self._are_steps_first
+        return [*steps, *calls] if self._are_steps_first else [*calls, *steps]
+
+    def note_batch(self, requests: list[Request], count: int, start: float, end: float) -> None:
+        """Begin a rest if a step has made this batch slow, or has failed in it.
+
+        Args:
+            count: the number of the results. It is 0 if the batch was dropped.
+            start, end: of the execution, on the clock of `Request.monotonic`.
+        """
+        if count:
+            # A slow request is always the last one that its batch answers.
+            is_slow = end - start > _SLOW_SECONDS and requests[count - 1].is_ordered
+        else:
+            is_slow = any(request.is_ordered and request.failure for request in requests)
+        if is_slow:
+            self.close()
+            self._slow_end = end
+            seconds = min((end - start) * _REST_SHARE, _MAX_REST)
+            self._rest = asyncio.get_running_loop().call_later(seconds, self._end_rest)
+
+    def _end_rest(self) -> None:
+        self._rest = None
+        self._on_ready()
+
+
+def _waits_for_rest(call: Call) -> bool:
+    """Return True for a claim or the run of a timer, unless that run only stores its failure."""
+    _, request = call
+    return request.is_ordered and not request.failure
