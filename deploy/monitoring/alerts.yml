@@ -141,8 +141,15 @@ groups:
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: No timer, periodic command or effect runs after a restore
-          description: Unless this is a drill, run raftify-cli jobs resume.
+          summary: No timer, periodic command or effect runs, because all jobs are paused
+          description: Unless this is a drill or a repair, run raftify-cli jobs resume.
+      - alert: RaftifyFunctionPaused
+        expr: max by (job, cluster_id, function) (raftify_jobs_function_paused) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The jobs of a command or an effect are paused
+          description: Run raftify-cli status, correct the function, and resume or drop its jobs.
       - alert: RaftifyQueueDeadLetters
         expr: max by (job, cluster_id, queue) (raftify_coordination_queue_items{state="dead"}) > 0
         for: 2m

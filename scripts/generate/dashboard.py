@@ -83,6 +83,7 @@ PLOTS = [
     ("Late jobs", "short", "raftify_jobs_late{}"),
     ("Dead letters", "short", "raftify_jobs_dead{}"),
     ("Jobs are paused", "none", "raftify_jobs_paused{}"),
+    ("Paused functions", "none", "max by (function, cause) (raftify_jobs_function_paused{})"),
     ("CPU", "percentunit", "rate(process_cpu_seconds_total{}[])"),
     ("Memory", "bytes", "process_resident_memory_bytes{}"),
 ]

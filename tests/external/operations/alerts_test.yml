@@ -277,8 +277,20 @@ tests:
         exp_alerts:
           - exp_labels: {job: raftify, cluster_id: bad, severity: critical}
             exp_annotations:
-              summary: No timer, periodic command or effect runs after a restore
-              description: Unless this is a drill, run raftify-cli jobs resume.
+              summary: No timer, periodic command or effect runs, because all jobs are paused
+              description: Unless this is a drill or a repair, run raftify-cli jobs resume.
+  - interval: 1m
+    input_series:
+      - {series: 'raftify_jobs_function_paused{job="raftify",cluster_id="bad",function="expire",cause="failure"}', values: '1x60'}
+    alert_rule_test:
+      - {alertname: RaftifyFunctionPaused, eval_time: 1m}
+      - alertname: RaftifyFunctionPaused
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: raftify, cluster_id: bad, function: expire, severity: warning}
+            exp_annotations:
+              summary: The jobs of a command or an effect are paused
+              description: Run raftify-cli status, correct the function, and resume or drop its jobs.
   - interval: 1m
     input_series:
       - {series: 'raftify_coordination_queue_items{job="raftify",cluster_id="good",queue="mail",state="ready"}', values: '1x60'}
