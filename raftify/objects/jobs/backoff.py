@@ -56,7 +56,7 @@ def end_old_backoffs(jobs: Jobs, elapsed: float) -> float:
     """End each `Backoff` without a recent failure. Return the elapsed time for the next call."""
     next_elapsed = math.inf
     for command, backoff in jobs.pauses().backoffs.items():
-        end = backoff.until + _FORGET_SECONDS
+        end = round(backoff.until + _FORGET_SECONDS, 6)
         if end <= elapsed:
             end_backoff(jobs, command)
         else:
