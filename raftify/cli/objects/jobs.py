@@ -37,7 +37,7 @@ from raftify.cli.options import open_client
 from raftify.cli.output import print_json, print_result, print_warning
 from raftify.errors import ConfigError, MalformedMessage, Rejected
 from raftify.errors.text import printable
-from raftify.objects.jobs.interventions import Dropped, Operate
+from raftify.objects.jobs.interventions import DropResult, Operate
 from raftify.objects.jobs.operation import describe_pauses, operate_request
 from raftify.objects.store.jobs import (
     PERIODIC_PREFIX,
@@ -250,11 +250,11 @@ async def _change_dead_letters(client: RaftServiceClient, arguments: argparse.Na
 async def _drop_function(client: RaftServiceClient, arguments: argparse.Namespace) -> None:
     """Drop all jobs of one command or effect."""
     function = arguments.function
-    total = Dropped(position="")
+    total = DropResult(position="")
     while total.position is not None:
         step = Operate("drop", total.position, function, has_dropped=total.count > 0)
         last = _decode_dropped(await _send(client, step))
-        total = Dropped(total.count + last.count, total.failures + last.failures, last.position)
+        total = DropResult(total.count + last.count, total.failures + last.failures, last.position)
     text = f"the jobs of `{function}` are dropped ({total.count:,})"
     if total.failures:
         text += f"; the `then` of {total.failures:,} gets an EffectFailure"
@@ -262,9 +262,9 @@ async def _drop_function(client: RaftServiceClient, arguments: argparse.Namespac
     print_result(result, text, raw=arguments.raw)
 
 
-def _decode_dropped(response: bytes) -> Dropped:
+def _decode_dropped(response: bytes) -> DropResult:
     try:
-        return msgpack.decode(response, type=Dropped)
+        return msgpack.decode(response, type=DropResult)
     except (MsgspecError, ValueError, RecursionError) as error:
         raise MalformedMessage(f"cannot decode the result of a drop: {error}") from None
 

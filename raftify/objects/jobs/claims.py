@@ -3,7 +3,7 @@
 `steps.py` describes the steps, and `attempts.py` the limits of the attempts.
 
 A claim reads only the queues of functions that are not paused. It merges those of the commands, so
-that timers run in the order of their times. A command with a `Backoff` gets a single timer, in a
+that timers run in the order of their times. A command with a backoff gets a single timer, in a
 claim without other timers (`backoff.py`). These trials and the other timers have priority in turn,
 so several broken commands cannot starve the healthy ones, nor the other way round.
 
@@ -75,7 +75,7 @@ class Claim(Struct, array_like=True, tag=True):
             lost, even if its `retry_at` has passed.
         suspects: the names of those running jobs that have had unfinished attempts, by their keys.
         term: the term of this leader.
-        prefers_trial: the trial of a `Backoff` goes before the other timers that are due.
+        prefers_trial: the trial of a backoff goes before the other timers that are due.
     """
 
     busy: dict[str, int] = {}

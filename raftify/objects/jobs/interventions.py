@@ -10,7 +10,7 @@ failure to the command. A periodic command only loses its current job, and the n
 a new one.
 
 A function can have millions of jobs, so one step drops only some of them. For example, `mail` has
-700 jobs. The first step drops 500, and its `Dropped` asks for another step, which drops the others.
+700 jobs. The first step drops 500, and its `DropResult` asks for another step for the rest.
 
 Invariants:
 
@@ -43,11 +43,11 @@ _DROPPED: Final = "an operator has dropped the job"
 
 
 class Operate(Struct, array_like=True, tag=True):
-    """The request of an operator. Its result is a failure, `Dropped` for a drop, or else empty.
+    """The request of an operator. Its result is a failure, `DropResult` for a drop, or else empty.
 
     Attributes:
-        name: the dead letter to retry, or the job to drop. With `function`, the `Dropped.position`
-            of the previous step.
+        name: the dead letter to retry, or the job to drop. With `function`, the `position`
+            from the result of the previous step.
         function: the command or effect whose jobs are dropped, paused or resumed. Without it, a
             pause applies to all jobs.
         key: if it is set, the job `name` must have this key. A new job can have taken the name.
@@ -63,7 +63,7 @@ class Operate(Struct, array_like=True, tag=True):
     is_start: bool = False
 
 
-class Dropped(Struct, array_like=True):
+class DropResult(Struct, array_like=True):
     """The result of a drop.
 
     Attributes:
@@ -84,7 +84,7 @@ class Operator:
         self._definition = definition
         self._attempts = attempts
         self._jobs = attempts.jobs
-        self._dropped = Dropped()
+        self._dropped = DropResult()
 
     def run(self, step: Operate) -> None:
         outcome = self._attempts.outcome

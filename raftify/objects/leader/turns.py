@@ -37,7 +37,7 @@ _REST_SHARE: Final = 0.25
 _MAX_REST: Final = 5.0
 
 #: A request or a step, with the future of its result.
-Call = tuple[asyncio.Future[bytes], Request]
+QueuedCall = tuple[asyncio.Future[bytes], Request]
 
 
 class Turns:
@@ -48,7 +48,7 @@ class Turns:
         on_ready: is called at the end of a rest.
     """
 
-    def __init__(self, steps: deque[Call], on_ready: Callable[[], None]) -> None:
+    def __init__(self, steps: deque[QueuedCall], on_ready: Callable[[], None]) -> None:
         self._steps = steps
         self._on_ready = on_ready
         self._are_steps_first = False
@@ -67,7 +67,7 @@ class Turns:
             return bool(self._steps)
         return not all(map(_waits_for_rest, self._steps))
 
-    def add_steps(self, calls: list[Call]) -> list[Call]:
+    def add_steps(self, calls: list[QueuedCall]) -> list[QueuedCall]:
         """Return the next batch: the requests `calls`, and the steps that have their turn."""
         timers = [call for call in self._steps if _waits_for_rest(call)]
         steps = [call for call in self._steps if not _waits_for_rest(call)]
@@ -103,7 +103,7 @@ class Turns:
         self._on_ready()
 
 
-def _waits_for_rest(call: Call) -> bool:
+def _waits_for_rest(call: QueuedCall) -> bool:
     """Return True for a claim or the run of a timer, unless that run only stores its failure."""
     _, request = call
     return request.is_ordered and not request.failure
