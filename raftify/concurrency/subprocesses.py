@@ -33,6 +33,7 @@ import importlib.util
 import inspect
 import os
 import sys
+from collections.abc import Callable
 from functools import reduce
 from pathlib import Path
 from types import ModuleType
@@ -58,10 +59,10 @@ class ClassReference(TypedDict):
     name: str
 
 
-def class_reference(cls: type) -> ClassReference:
-    """Return a reference to `cls`, or raise ConfigError if no other process can import it."""
+def class_reference(cls: Callable[..., object]) -> ClassReference:
+    """Return a reference to a class or function. Raise ConfigError if it cannot be imported."""
     file = getattr(sys.modules.get(cls.__module__), "__file__", None) or ""
-    if "<locals>" in cls.__qualname__ or not file or file.startswith("<"):
+    if "<" in cls.__qualname__ or not file or file.startswith("<"):
         raise ConfigError(
             f"another process must import {cls.__qualname__}: define it at the top level of a "
             "module, not in a function or an interactive session"
@@ -111,6 +112,8 @@ def _import(name: str, file: str) -> ModuleType:
 
 def _load_script(reference: ClassReference) -> ModuleType:
     """Run a script without its main guards. Its classes keep the module name `__main__`."""
+    if _CHILD_NAME in vars(sys.modules["__main__"]):  # an earlier reference has loaded it
+        return sys.modules["__main__"]
     file = reference["file"]
     module = sys.modules["__main__"] = ModuleType("__main__")
     module.__file__, module.__package__ = file, reference["package"]

@@ -43,6 +43,7 @@ USERS = {
     "hypothesis": ["testing"],
     "lmdb": ["raft/storage/lmdb", "objects/store"],
     "msgspec": ["objects", "cli/objects", "coordination", "monitoring", "testing"],
+    "opentelemetry": ["objects/tracing"],
     "prometheus_client": ["monitoring"],
     "pytest": ["testing"],
     "rich": ["cli"],

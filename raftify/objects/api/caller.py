@@ -28,7 +28,8 @@ import asyncio
 import copy
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
+from contextlib import aclosing, nullcontext
+from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from raftify.concurrency.watch import ClusterWatch, Contact
@@ -40,6 +41,7 @@ from raftify.objects.prefixes import POSITION_QUERY
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State
 from raftify.objects.state.table import K, Table, TableKey
+from raftify.objects.tracing.spans import may_trace, start_span
 from raftify.objects.watch.change import Change, watched_keys
 from raftify.objects.watch.history import WatchRequest, WatchUpdate
 from raftify.objects.watch.remote import decode_update, follow_cluster
@@ -57,6 +59,7 @@ S = TypeVar("S", bound=State)
 _MAX_ATTEMPTS: Final = 3
 #: Seconds until a client repeats a read that the leader has refused because of its shape.
 _RETRY_INTERVAL: Final = 0.05
+_NO_SPAN: Final = nullcontext()
 
 
 class StateCaller(Generic[S]):
@@ -157,14 +160,17 @@ class StateCaller(Generic[S]):
         method = self._definition.method_of(command)
         if method is None or method.kind != "command":
             raise self._not_a_command(command)
-        data = self._key_header + method.encode_call(args, kwargs)
+        data = method.encode_call(args, kwargs)
         _, session = self._origin._connection or self._connected()
-        try:
-            result = await session.propose(data, timeout=self._timeout)
-        except LocalApplyPending as error:
-            error.result = method.decode_result(error.result)
-            raise
-        value: R = method.decode_result(result)
+        if span := may_trace() and start_span("call", method.label):
+            data = span.add_to(data)
+        with span or _NO_SPAN:
+            try:
+                result = await session.propose(self._key_header + data, timeout=self._timeout)
+            except LocalApplyPending as error:
+                error.result = method.decode_result(error.result)
+                raise
+            value: R = method.decode_result(result)
         return value
 
     def _not_a_command(self, value: object) -> ConfigError:
@@ -210,11 +216,22 @@ class StateCaller(Generic[S]):
                     f"{name} has no @query: add it if the method only reads the state. Otherwise "
                     "add @command, and use `call`"
                 )
-            return await self._read_function(lambda state: query(state, *args, **kwargs), name)
+            return await self._read_in_span(lambda state: query(state, *args, **kwargs), name)
         if method.kind == "command":
             raise ConfigError(f"{method.label} is a command: use `call`")
-        value: R = method.decode_result(await self._query(method.encode_call(args, kwargs)))
+        data = method.encode_call(args, kwargs)
+        if span := may_trace() and start_span("read", method.label):
+            data = span.add_to(data)
+        with span or _NO_SPAN:
+            value: R = method.decode_result(await self._query(data))
         return value
+
+    async def _read_in_span(self, function: Callable[[S], R], name: str) -> R:
+        """Call `_read_function`, in a span if the program has a tracer provider."""
+        if span := may_trace() and start_span("read", name):
+            function = partial(span.run, function)
+        with span or _NO_SPAN:
+            return await self._read_function(function, name)
 
     async def _query(self, data: bytes) -> bytes:
         """Send an encoded query, and return the encoded result.

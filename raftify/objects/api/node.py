@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from types import TracebackType
@@ -30,7 +30,7 @@ from raftify.errors.arguments import check_bool, user_path
 from raftify.errors.text import line_logger
 from raftify.objects.api.caller import S
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
-from raftify.objects.processes.code import ClassCode
+from raftify.objects.processes.code import ClassCode, check_setup
 from raftify.objects.processes.commands import ChildRunner
 from raftify.objects.processes.effects import ChildEffects
 from raftify.objects.processes.queries import QueryChildren
@@ -58,6 +58,10 @@ class Node(Member[S]):
             of `state`. The start fails if a command reads a global that has another value there,
             for example because `main` has assigned it. Keep a value that changes in the state.
             The child does not inherit RAFTIFY_SECRET and RAFTIFY_SECRET_FILE.
+        child_setup: a function of a module, without arguments, that each new child process calls.
+            It is for libraries that `main` sets up, such as Sentry or the instrumentation of an
+            HTTP client. The node does not call it in this process. Log records and spans of a
+            child reach this process also without it. Its exception is logged as an error.
         pause_jobs: pause all timers and effects of the cluster at each start, like `raftify-cli
             jobs pause`. This member starts no job before the pause is stored. `raftify-cli jobs
             resume` ends it. Use this on all members if a job stops each leader.
@@ -87,6 +91,7 @@ class Node(Member[S]):
         insecure: bool = False,
         config: Config | None = None,
         subprocess: bool = False,
+        child_setup: Callable[[], object] | None = None,
         pause_jobs: bool = False,
         exit_on_failure: bool = True,
     ) -> None:
@@ -96,8 +101,12 @@ class Node(Member[S]):
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
         self._pause_jobs = check_bool("pause_jobs", pause_jobs)
         self._data_dir = user_path("data_dir", data_dir)
+        if child_setup is not None:
+            check_setup("child_setup", child_setup)
         #: Describes the class for a child process. None if commands run on a thread.
-        self._code = ClassCode(self._definition) if check_bool("subprocess", subprocess) else None
+        self._code: ClassCode | None = None
+        if check_bool("subprocess", subprocess):
+            self._code = ClassCode(self._definition, child_setup)
         self._open = partial(
             Raft.open, address=address, cluster=cluster, data_dir=self._data_dir, backend=backend,
             initial_size=initial_size, name=name, create=create, rejoin=rejoin,

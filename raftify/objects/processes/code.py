@@ -22,7 +22,7 @@ import importlib
 import inspect
 import os
 import sys
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from hashlib import sha256
 from types import CodeType
@@ -45,15 +45,19 @@ from raftify.objects.state.jobs.effects import EFFECTS
 class ClassCode:
     """Identifies a class and the files that this process has imported.
 
+    Args:
+        setup: `child_setup` of the `Node`, after `check_setup`.
+
     Raises:
-        ConfigError: no child process can run the class.
+        ConfigError: no child process can run the class, or import `setup`.
     """
 
-    def __init__(self, definition: Definition) -> None:
+    def __init__(self, definition: Definition, setup: Callable[[], object] | None = None) -> None:
         if not hasattr(os, "fork") or not sys.executable or getattr(sys, "frozen", False):
             raise ConfigError("subprocess=True needs a Python interpreter on Linux or macOS")
         self.definition = definition
         self.reference = class_reference(definition.kind)
+        self.setup = None if setup is None else class_reference(setup)
         self.digests = digests_of(definition)
         # Use only plain modules and `vars`, because `getattr` would load a lazy module.
         modules = [m for m in list(sys.modules.values()) if type(m) is type(sys)]
@@ -64,6 +68,19 @@ class ClassCode:
         for file, stamp in _stamps_of(self._stamps).items():
             if stamp != self._stamps[file]:
                 raise ConfigError(f"{file} has changed since this program began: restart it")
+
+
+def check_setup(name: str, setup: object) -> None:
+    """Raise ConfigError unless a child can find `setup` by its name, and call it."""
+    function = inspect.unwrap(setup) if callable(setup) else None
+    if inspect.isfunction(function) and not inspect.ismethod(setup):
+        with suppress(TypeError):
+            inspect.signature(function).bind()
+            if not inspect.iscoroutinefunction(function):
+                return
+    raise ConfigError(
+        f"{name} must be a plain function of a module that needs no arguments, not {setup!r:.60}"
+    )
 
 
 def _stamps_of(files: Iterable[str]) -> dict[str, tuple[int, int] | None]:

@@ -25,7 +25,7 @@ import os
 import socket
 import stat
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import Final
 
@@ -113,7 +113,7 @@ def serve_effects(
     definition: Definition, _records: Path, channel: socket.socket, position: memoryview
 ) -> None:
     """The program of the child."""
-    has_closed_connections = _close_connections()
+    has_closed_connections = close_connections()
 
     async def serve() -> None:
         member = await Channel.open(channel)
@@ -128,11 +128,12 @@ def serve_effects(
     loop.run_until_complete(serve())
 
 
-def _close_connections() -> bool:
+@cache
+def close_connections() -> bool:
     """Replace each inherited connection by one that its peer has closed. Return True for any.
 
     Two children with one connection would receive each other's responses. A pool sees that the
-    connection is closed, and opens a new one.
+    connection is closed, and opens a new one. A later call returns the first result.
     """
     try:
         descriptors = [int(path.name) for path in Path("/dev/fd").iterdir()]

@@ -1,10 +1,11 @@
-"""Passes the log records, warnings and failures of a child process on to the member.
+"""Passes the log records, warnings, failures and spans of a child process on to the member.
 
 A program configures `logging` and its error tracker in `main`, which a child never runs. So a child
 writes no log. It sends each record over a socket, and a thread of the member passes the record to
 the logger with the same name. The member's levels, filters and handlers then apply, as for code on
 a thread. A child removes the handlers and filters that the import of the class has added, because
-the member has them, too.
+the member has them, too. The spans of OpenTelemetry (`tracing/forwarding.py`) use a second socket
+and thread of the same kind, if the program had imported that library before the fork.
 
 For example, a command calls `logger.debug(...)`. The child asks the member for its levels, unless
 it has done so in the last half second. The level of this logger is INFO, so the child sends
@@ -31,13 +32,18 @@ import time
 import traceback
 import warnings
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from msgspec import MsgspecError, Struct, msgpack
 
 from raftify.errors.failures import Failure, FailureLog, Failures
 from raftify.errors.tracebacks import ErrorCopy, safe_text
 from raftify.objects.processes.channel import frame, receive
+from raftify.objects.tracing.child import forward_spans
+from raftify.objects.tracing.forwarding import ChildSpans, SpanMessage
+from raftify.objects.tracing.spans import current_context, inside_span
+
+T = TypeVar("T")
 
 #: Seconds for which a child uses the member's levels before it asks again.
 _LEVEL_SECONDS: Final = 0.5
@@ -67,6 +73,7 @@ class _Record(Struct, tag=True):
 
     attributes: dict[str, Any]
     error: ErrorCopy | None
+    trace_context: bytes = b""
 
 
 class _Warning(Struct, tag=True):
@@ -91,6 +98,12 @@ class _AskLevels(Struct, tag=True):
     """Asks for `_Levels`."""
 
 
+class _Echo(Struct, tag=True):
+    """Asks for `data` itself, without a frame. It marks the end of all earlier answers."""
+
+    data: bytes
+
+
 class _Levels(Struct):
     """The level of each logger that has one, and the level of `logging.disable`."""
 
@@ -98,7 +111,7 @@ class _Levels(Struct):
     disabled: int
 
 
-_Message = _Record | _Warning | _Failed | _AskLevels
+_Message = _Record | _Warning | _Failed | _AskLevels | _Echo | SpanMessage
 _decode: Final = msgpack.Decoder(_Message).decode
 
 
@@ -110,7 +123,7 @@ def _loggers() -> dict[str, logging.Logger]:
 
 
 class ChildLogs:
-    """Receives the records of the children of one member."""
+    """Receives the records, or the spans, of the children of one member."""
 
     def __init__(self) -> None:
         self._threads: dict[threading.Thread, socket.socket] = {}
@@ -146,6 +159,7 @@ class ChildLogs:
                     end.shutdown(socket.SHUT_RDWR)
 
     def _serve(self, end: socket.socket) -> None:
+        spans = ChildSpans()
         try:
             with end, suppress(EOFError, OSError, MsgspecError, RecursionError):
                 while True:
@@ -154,10 +168,15 @@ class ChildLogs:
                     if isinstance(message, _AskLevels):
                         levels = {name: log.level for name, log in _loggers().items() if log.level}
                         end.sendall(frame(_Levels(levels, logging.root.manager.disable)))
-                    else:
+                    elif isinstance(message, _Echo):
+                        end.sendall(message.data)
+                    elif not isinstance(message, SpanMessage):
                         _deliver(message)
+                    elif (answer := spans.handle(message)) is not None:
+                        end.sendall(frame(answer))
                     self._pause(time.thread_time() - start)
         finally:
+            spans.close()
             del self._threads[threading.current_thread()]
 
     def _pause(self, cpu_seconds: float) -> None:
@@ -194,7 +213,8 @@ def _log(message: _Record) -> None:
         if message.error is not None:
             error = message.error.rebuild()
             record.exc_info = (type(error), error, error.__traceback__)
-        logger.handle(record)
+        with inside_span(message.trace_context):
+            logger.handle(record)
 
 
 def _is_method(name: str) -> bool:
@@ -220,10 +240,12 @@ def mute_logs() -> None:
     warnings.showwarning = lambda *_, **__: None
 
 
-def forward_logs(end: socket.socket) -> None:
-    """Send all records, warnings and failures of this process to the member, from now on."""
-    end.settimeout(None)
-    end.set_inheritable(False)
+def forward_logs(end: socket.socket, span_end: socket.socket | None = None) -> None:
+    """Send all records, warnings, failures and spans of this process to the member, from now on.
+
+    Args:
+        end, span_end: blocking sockets. Without the second one, the spans use the first.
+    """
     sender = _Sender(end)
     for logger in _loggers().values():
         logger.handlers = []
@@ -241,6 +263,7 @@ def forward_logs(end: socket.socket) -> None:
     logging.Logger.isEnabledFor = is_enabled_for  # type: ignore[method-assign, assignment]
     warnings.showwarning = sender.send_warning
     Failures.log = FailureLog(sender.send_failure, _FAILURE_SECONDS)
+    forward_spans(sender if span_end is None else _Sender(span_end))
 
 
 class _Sender(logging.Handler):
@@ -253,6 +276,8 @@ class _Sender(logging.Handler):
         #: The member's last answer. At first, it stands for the levels that the import has set.
         self._levels = _Levels({name: each.level for name, each in _loggers().items()}, -1)
         self._next_question = 0.0
+        #: A question has been sent, and its answer is not completely received.
+        self._is_waiting = False
 
     def update_levels(self) -> None:
         """Apply the changes of the member's levels. A level that the child has set itself stays."""
@@ -260,11 +285,10 @@ class _Sender(logging.Handler):
         if time.monotonic() < self._next_question or os.getpid() != self._pid:
             return
         assert self.lock is not None
-        with self.lock, suppress(EOFError, OSError):
+        with self.lock:
             self._next_question = time.monotonic() + _LEVEL_SECONDS
-            self._send(_AskLevels())
             old = self._levels
-            new = self._levels = msgpack.decode(receive(self._end), type=_Levels)
+            new = self._levels = self.ask(_AskLevels(), old)
             self._next_question = time.monotonic() + _LEVEL_SECONDS
             for name in old.loggers | new.loggers:
                 level = new.loggers.get(name, logging.NOTSET)
@@ -302,6 +326,36 @@ class _Sender(logging.Handler):
         with suppress(OSError, ValueError):
             self._send(_Warning(ErrorCopy.of(warning), filename, lineno, module))
 
+    def tell(self, message: SpanMessage) -> None:
+        """Send a message that has no answer. A fork of the child sends no spans."""
+        if os.getpid() == self._pid:
+            with suppress(OSError, ValueError):
+                self._send(message)
+
+    def ask(self, message: _Message, default: T) -> T:
+        """Return the member's answer, which has the type of `default`, or else `default`."""
+        if os.getpid() == self._pid:
+            assert self.lock is not None
+            with self.lock, suppress(EOFError, OSError, ValueError):
+                if self._is_waiting:
+                    self._skip_answers()
+                self._is_waiting = True
+                self._send(message)
+                answer = receive(self._end)
+                self._is_waiting = False
+                return msgpack.decode(answer, type=type(default))
+        return default
+
+    def _skip_answers(self) -> None:
+        """Drop the rest of an answer. The timeout of an effect can interrupt `ask` at any point."""
+        marker = os.urandom(16)
+        self._send(_Echo(marker))
+        data = b""
+        while not data.endswith(marker):
+            if not (part := self._end.recv(4096)):
+                raise EOFError
+            data += part
+
     def _send(self, message: _Message) -> None:
         data = frame(message)
         if len(data) > _MAX_MESSAGE_BYTES:
@@ -326,7 +380,7 @@ def _copy_record(record: logging.LogRecord) -> _Record:
         if (str(message) % _as_arguments(arguments) if arguments else str(message)) == text:
             attributes |= {"msg": message, "args": arguments}
     error = record.exc_info[1] if record.exc_info else None
-    return _Record(attributes, None if error is None else ErrorCopy.of(error))
+    return _Record(attributes, None if error is None else ErrorCopy.of(error), current_context())
 
 
 def _as_arguments(value: Any) -> Any:

@@ -16,7 +16,8 @@ returns a `Child`. The messages are::
 The first descriptor is the *channel*, a socket between the member and the child. The second is the
 *control socket* of this child, between the member and the template. The third is a file that all
 three processes share. It has the position of the child's running request, followed by its stack.
-The fourth is the socket for the child's log records (`logs.py`). The control socket carries::
+The fourth is the socket for the child's log records (`logs.py`). If the program has imported
+OpenTelemetry, a fifth is the socket for its spans. The control socket carries::
 
     template -> member    `Forked` after the fork, and `Ending` after the end of the child
     member -> template    the end of the socket: kill the child
@@ -71,6 +72,7 @@ from raftify.objects.processes.memory import memory_limit
 from raftify.objects.state.globals import settings_of
 from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.store.replica import Replica
+from raftify.objects.tracing.spans import may_trace
 from raftify.raft.config.protection import SECRET_VARIABLES
 from raftify.raft.wire.problem import Problem, ProblemKind
 
@@ -126,6 +128,8 @@ class Launch(Struct):
         settings: the result of `settings_of` in the member.
         memory_limit: the bytes for the member and all its processes.
         effects: the effects of the member, by their names.
+        setup: the `child_setup` of the `Node`.
+        has_opentelemetry: the member has imported that library.
     """
 
     reference: ClassReference
@@ -134,6 +138,8 @@ class Launch(Struct):
     settings: dict[str, bytes]
     memory_limit: int
     effects: dict[str, EffectCode]
+    setup: ClassReference | None
+    has_opentelemetry: bool
 
 
 class Forked(Struct):
@@ -241,9 +247,18 @@ class Template:
         settings = settings_of(code.definition)
         effects = {name: code_of_effect(code.definition, name) for name in [*EFFECTS]}
         self._launch = Launch(
-            code.reference, code.digests, records, settings, memory_limit(), effects
+            code.reference,
+            code.digests,
+            records,
+            settings,
+            memory_limit(),
+            effects,
+            code.setup,
+            may_trace(),
         )
         self._logs = ChildLogs()
+        #: A child waits at the start of a span, so spans must not wait behind a slow log handler.
+        self._spans = ChildLogs()
         self._process: subprocess.Popen[bytes] | None = None
         #: The socket to the template. The single bytes and the descriptors are sent on it directly.
         self._socket: socket.socket | None = None
@@ -393,6 +408,8 @@ class Template:
                 shared[0] = IDLE
                 theirs = [their_channel.fileno(), their_control.fileno(), file.fileno()]
                 theirs.append(descriptors.enter_context(self._logs.connect()).fileno())
+                if may_trace():
+                    theirs.append(descriptors.enter_context(self._spans.connect()).fileno())
                 socket.send_fds(self._socket, [kind.value], theirs)
                 control = await Channel.open(our_control)
                 on_error.callback(control.close)
@@ -416,6 +433,7 @@ class Template:
         self._wait_until = 0.0
         await self._end_process()
         await self._logs.close()
+        await self._spans.close()
 
     async def _end_process(self) -> None:
         if self._socket is not None:

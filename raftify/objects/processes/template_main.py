@@ -17,6 +17,7 @@ Invariants:
 
 - The template calls no method of the class, and opens neither the store nor gRPC.
 - A child keeps no descriptor of the template or of another child.
+- Each child calls `child_setup` after its fork, so that it can start threads and gRPC.
 - Each child seeds the random generators again (`state/globals.py`).
 - A child opens the store only for reading.
 - The children for queries and effects have a lower priority, so that many busy ones do not delay
@@ -45,7 +46,7 @@ import socket
 import sys
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -54,10 +55,12 @@ from typing import Final, NoReturn
 from msgspec import msgpack
 
 from raftify.concurrency.event_loop import tune_interpreter
+from raftify.concurrency.subprocesses import load_class
+from raftify.errors.failures import log_failure
 from raftify.objects.processes.channel import blocking_socket, frame, receive
 from raftify.objects.processes.code import check_effects, load_same_class
 from raftify.objects.processes.commands import serve_commands
-from raftify.objects.processes.effects_main import serve_effects
+from raftify.objects.processes.effects_main import close_connections, serve_effects
 from raftify.objects.processes.logs import forward_logs, mute_logs
 from raftify.objects.processes.memory import MemoryGuard
 from raftify.objects.processes.queries import serve_queries
@@ -73,6 +76,7 @@ from raftify.objects.processes.template import (
 )
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.globals import find_reseeders
+from raftify.objects.tracing.child import prepare_template
 
 #: Seconds for a child to write its stack.
 _STACK_TIMEOUT: Final = 0.5
@@ -87,7 +91,7 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 #: The `nice` value for queries and effects. Such a child gets a third of the member's CPU time.
 #: With a higher value, a busy program on the same machine could make queries exceed their limit.
 _NICENESS: Final = 5
-#: The number of descriptors in the request for a child.
+#: The number of descriptors in the request for a child, without the optional one for spans.
 _DESCRIPTORS: Final = 4
 
 #: The program of each kind of child. It receives the class, `Replica.path`, the channel and the
@@ -109,13 +113,15 @@ def main(descriptor: int) -> None:
         launch = msgpack.decode(receive(member), type=Launch)
         try:
             definition = load_same_class(launch.reference, launch.digests, launch.settings)
+            setup = None if launch.setup is None else load_class(launch.setup)
             check_effects(definition, launch.effects)
         except BaseException as error:  # noqa: BLE001 - a script can also call `sys.exit`
             member.sendall(frame(f"{type(error).__name__}: {error}"))
         else:
+            prepare_template(has_api=launch.has_opentelemetry)
             reseeders = find_reseeders()
             _prepare_forks()
-            children = _Children(member, definition, launch, reseeders)
+            children = _Children(member, definition, launch, reseeders, setup)
             member.sendall(frame(""))
             children.serve()
 
@@ -188,12 +194,14 @@ class _Children:
         definition: Definition,
         launch: Launch,
         reseeders: list[Callable[[], object]],
+        setup: Callable[[], object] | None,
     ) -> None:
         self._member = member
         self._definition = definition
         self._records = Path(os.fsdecode(launch.records))
         self._guard = MemoryGuard(launch.memory_limit)
         self._reseeders = reseeders
+        self._setup = setup
         #: The children that have not ended, by their process ids.
         self._children: dict[int, _Child] = {}
         #: The time of the monotonic clock for the next heartbeat.
@@ -233,8 +241,8 @@ class _Children:
 
     def _receive_request(self) -> bool:
         """Fork a child. Return False if the member has closed its socket instead."""
-        kind, descriptors, _, _ = socket.recv_fds(self._member, 1, _DESCRIPTORS)
-        if len(descriptors) == _DESCRIPTORS:
+        kind, descriptors, _, _ = socket.recv_fds(self._member, 1, _DESCRIPTORS + 1)
+        if len(descriptors) >= _DESCRIPTORS:
             self._fork(ChildKind(kind), *descriptors)
         else:  # this process has too many open files
             for descriptor in descriptors:
@@ -293,11 +301,12 @@ class _Children:
             running[pid].memory = (size, self._guard.budget)
             self._end(pid, _MEMORY_STACK_TIMEOUT)
 
-    def _fork(self, kind: ChildKind, channel: int, control: int, file: int, logs: int) -> None:
+    def _fork(self, kind: ChildKind, channel: int, control: int, file: int, *logs: int) -> None:
         child = _Child(kind, blocking_socket(channel), blocking_socket(control), file)
         template = os.getpid()
         with ExitStack() as only_for_child:
-            only_for_child.callback(os.close, logs)
+            for descriptor in logs:
+                only_for_child.callback(os.close, descriptor)
             try:
                 pipe, child.pipe = os.pipe()
                 only_for_child.callback(os.close, pipe)
@@ -314,7 +323,7 @@ class _Children:
         self._guard.check_at = 0.0  # the interval depends on the number of children
         child.answer(Forked(pid))
 
-    def _run_child(self, child: _Child, template: int, logs: int, pipe: int) -> NoReturn:
+    def _run_child(self, child: _Child, template: int, logs: Sequence[int], pipe: int) -> NoReturn:
         """Run the program of a new child. This is called in the child."""
         try:
             os.lseek(child.file, POSITION_BYTES, os.SEEK_SET)
@@ -322,8 +331,8 @@ class _Children:
             _end_with_template(pipe)
             # If the template has ended before that call, no signal would end this child.
             if os.getppid() == template:
+                self._set_up(child.kind, logs)
                 self._limit_child(child.kind)
-                forward_logs(socket.socket(fileno=logs))
                 for reseed in self._reseeders:
                     reseed()
                 # Write the stack after a crash and after SIGUSR2. These handlers need no GIL, so
@@ -341,6 +350,20 @@ class _Children:
             os.write(child.file, traceback.format_exc().encode(errors="replace")[-4096:])
         finally:
             os._exit(1)
+
+    def _set_up(self, kind: ChildKind, logs: Sequence[int]) -> None:
+        """Call `child_setup`, and then replace the log handlers, which the member has, too."""
+        if kind is ChildKind.EFFECTS:
+            close_connections()  # first, so that those of `child_setup` stay open
+        failure = None
+        try:
+            if self._setup is not None:
+                self._setup()
+        except BaseException as error:  # noqa: BLE001 - monitoring must not stop the commands
+            failure = error
+        forward_logs(*map(blocking_socket, logs))
+        if failure is not None:
+            log_failure("the setup function of a child process", failure)
 
     def _limit_child(self, kind: ChildKind) -> None:
         """Set the priority of this child for the CPU and for memory."""

@@ -57,6 +57,7 @@ from raftify.objects.store.jobs import (
     Jobs,
     JobState,
 )
+from raftify.objects.tracing.spans import with_current_span
 from raftify.objects.values.methods import Method
 
 P = ParamSpec("P")
@@ -207,7 +208,7 @@ class ScheduledEffect(Scheduled, Generic[R]):
             raise mistake("an effect has only one `then`: schedule more jobs in its command")
         method = self._owner.command_of(command)
         call = check_call_size(_encode(method.encode_without_first, args, kwargs), method.label)
-        self._change(command=method.name, call=call)
+        self._change(command=method.name, call=with_current_span(call))
         return self
 
 
@@ -266,6 +267,7 @@ class JobChanges:
         else:
             method = self.command_of(target)
         call = check_call_size(_encode(method.encode_call, args, kwargs), method.label)
+        call = with_current_span(call)
         if method.kind == "command":
             return Scheduled(self, structs.replace(job, command=method.name, call=call))
         job = structs.replace(job, effect=method.name, effect_call=call)
