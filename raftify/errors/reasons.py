@@ -28,6 +28,8 @@ class ErrorReason(StrEnum):
     COORDINATION_SERVICE = "coordination service"
     #: PeerRejected: the node runs another program than the client requires.
     OTHER_PROGRAM = "other program"
+    #: PeerUnreachable: a query was sent, and the connection has ended before its response.
+    RESPONSE_LOST = "response lost"
     #: PeerUnreachable: the server accepted the connection, and closed it during the TLS handshake.
     CLOSED_IN_TLS_HANDSHAKE = "closed in TLS handshake"
 

@@ -449,7 +449,8 @@ class ClusterView:
     """The leader and the membership as the node `node_id` knows them.
 
     `leader_id` is 0 if that node knows no leader. `problems` are the problems that it reports, see
-    `Metrics.problems`. `term` is its current term. `program_names` are those of its state machine.
+    `Metrics.problems`. `term` is its current term. `program_names` and `lacks_isolation` are those
+    of its state machine.
     """
 
     node_id: int
@@ -460,6 +461,7 @@ class ClusterView:
     problems: tuple[str, ...] = ()
     term: int = 0
     program_names: tuple[str, ...] = ()
+    lacks_isolation: bool = False
 
 
 def program_mismatch(node: Sequence[str], client: Sequence[str]) -> str:

@@ -5,11 +5,12 @@ The class checks and encodes the call of a method, sends it through a `Raft` or 
 
 - `call` sends a command as a request of a `Session`. If the outcome is unknown, as after a failure
   of the leader, the session repeats the request, until the timeout or until three attempts have had
-  an unknown outcome. The command takes effect at most once.
+  an unknown outcome. With threads, two end the call. The command takes effect at most once.
 - `read` sends a method with @query as a query, which is linearizable unless `stale` is set. A node
   reads its own state, and a client normally reads on the leader. If that leader's release cannot
   read the data, the client repeats the query for a short time. Only a node can also read with a
-  function such as a lambda.
+  function such as a lambda. A client repeats a query after a silent member only if that member
+  uses child processes (`raft/client/crash_guard.py`).
 - `watch` asks for the current revision, unless the caller gives one, and follows the later changes.
   A client gets them as a stream from a member.
 
@@ -57,6 +58,9 @@ S = TypeVar("S", bound=State)
 #: Maximum number of attempts for a command whose outcome is unknown. The command may have frozen
 #: the leader, and must not freeze one leader after the other without an end.
 _MAX_ATTEMPTS: Final = 3
+#: The same for members with threads, where that is a real risk. One repetition must remain, or each
+#: crash of a leader would fail its calls. Five members keep their majority with this limit.
+_MAX_ATTEMPTS_WITH_THREADS: Final = 2
 #: Seconds until a client repeats a read that the leader has refused because of its shape.
 _RETRY_INTERVAL: Final = 0.05
 _NO_SPAN: Final = nullcontext()
@@ -95,10 +99,18 @@ class StateCaller(Generic[S]):
         self, target: Raft | RaftServiceClient, send: Callable[..., Awaitable[bytes]]
     ) -> None:
         """Use `target` from now on, with a new session that sends its requests with `send`."""
+
+        def max_attempts() -> int:
+            if isinstance(target, RaftServiceClient):
+                has_threads = target.lacks_isolation()
+            else:
+                has_threads = target.state_machine().lacks_isolation
+            return _MAX_ATTEMPTS_WITH_THREADS if has_threads else _MAX_ATTEMPTS
+
         session = Session(
             send,
             self._config.proposal_timeout,
-            max_attempts=_MAX_ATTEMPTS,
+            max_attempts=max_attempts,
             find_leader=target.read_index,
         )
         self._origin._connection = (target, session)
@@ -152,8 +164,8 @@ class StateCaller(Generic[S]):
             ConfigError: an argument is invalid. Nothing was sent.
             Rejected: it had no effect, for example with NoLeader, QuotaExceeded, KeyReused or
                 UnsupportedCommand.
-            OutcomeUnknown: no result within the timeout, or three leaders failed during the call.
-                The command takes effect once or never.
+            OutcomeUnknown: no result within the timeout, or three leaders failed during the call
+                (with threads, two). The command takes effect once or never.
             LocalApplyPending: it took effect, but not yet on this node. It has the result.
             NodeStopped: the node is not running. A pending command may still take effect.
         """
@@ -200,7 +212,8 @@ class StateCaller(Generic[S]):
         Raises:
             Exception: one of the query's `raises`, or any exception of a function without @query.
             QueryFailed: the read changed the state, the query raised another exception or exceeded
-                its time limit, or the member has a release that cannot read the data.
+                its time limit, or the member has a release that cannot read the data. On a client,
+                also if a member that uses threads has frozen or ended during the query.
             ConfigError: an argument is invalid, a method of the class has no @query, or a client
                 got another function.
             NoLeader, DeadlineExceeded: no response within the timeout.
@@ -242,13 +255,16 @@ class StateCaller(Generic[S]):
         """
         target, _ = self._connected()
         timeout = self._timeout or self._config.proposal_timeout
+        query: Callable[..., Awaitable[bytes]] = target.query
+        if isinstance(target, RaftServiceClient):
+            query = partial(target.query, can_crash=True)
         if self._is_stale:
-            return await target.query(data, stale=True, timeout=timeout)
+            return await query(data, stale=True, timeout=timeout)
         now = asyncio.get_running_loop().time
         start, remaining = now(), timeout
         while True:
             try:
-                return await target.query(data, timeout=remaining)
+                return await query(data, timeout=remaining)
             except ShapeMismatch:
                 handover = start + min(2 * self._config.election_timeout, timeout / 2) - now()
                 if handover <= 0:

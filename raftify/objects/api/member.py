@@ -33,6 +33,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
@@ -89,6 +90,14 @@ from raftify.raft.wire.report import RunningState
 #: Seconds for which the stop waits for the cancelled tasks. This is enough, because a task does not
 #: wait for its thread.
 _STOP_TIMEOUT: Final = 1.0
+
+#: Seconds between two checks of `advise_isolation`.
+_ADVICE_INTERVAL: Final = 1.0
+_ISOLATION_ADVICE: Final = (
+    "Windows cannot run it in child processes: let a supervisor restart each member"
+    if sys.platform == "win32"
+    else "In production, use `subprocess=True` or `raftify-cli serve`"
+)
 #: The name in errors of a read that is not code of the program.
 _RECORDS_LABEL: Final = "a read of records"
 _DICTS_LABEL: Final = "the check of the dicts that become tables"
@@ -124,6 +133,7 @@ def create_replica(definition: Definition, directory: Path | None) -> Replica:
     replica = Replica(directory)
     replica.program_version = definition.shape.fingerprint
     replica.program_names = definition.shape.program_names
+    replica.lacks_isolation = True  # `Node` changes it if it uses child processes
     return replica
 
 
@@ -204,6 +214,20 @@ class MemberService:
     def pause_jobs(self) -> None:
         """Have the leader pause all jobs. Call this before the first `await` after the start."""
         self._pipeline.scheduler.pause_first(pause_at_start(self._raft))
+
+    def advise_isolation(self) -> None:
+        """Log how to get child processes, when this member first sees another member."""
+
+        async def advise() -> None:
+            while self._raft.get_cluster_size() < 2:  # noqa: ASYNC110 - a late line does no harm
+                await asyncio.sleep(_ADVICE_INTERVAL)
+            self._logger.warning(
+                "%s runs on threads, so a bug in it can stop several members. %s; see "
+                "docs/objects/bugs.md. Later starts do not log this",
+                self._definition.name, _ISOLATION_ADVICE,
+            )  # fmt: skip
+
+        self._threads.background.add(asyncio.create_task(advise()), "check the cluster's size")
 
     async def wait_until_closed(self) -> None:
         """Wait for the end of the threads, which follows the stop of the node."""

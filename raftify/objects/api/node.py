@@ -172,6 +172,8 @@ class Node(Member[S]):
         """Run one start of the node. At the end, wait for its threads and child processes."""
         logger = line_logger(logging.getLogger("raftify"))
         replica = create_replica(self._definition, self._data_dir)
+        replica.lacks_isolation = self._code is None
+        is_first_start = replica.path is not None and not replica.path.exists()
         service = None
         environment = MemberEnvironment()
         template = None
@@ -189,6 +191,8 @@ class Node(Member[S]):
                 if self._pause_jobs:
                     service.pause_jobs()
                 self._monitor.follow(raft.monitor)
+                if is_first_start and replica.lacks_isolation:
+                    service.advise_isolation()
                 yield
         finally:
             if service is not None:

@@ -15,6 +15,7 @@ calls differ in the node that they use:
 `endpoints.py` keeps the connections and finds the leader. `leader_call.py` decides about the
 repetitions, and `membership.py` has most calls that change the membership. With
 `Config.spread_reads`, `spread_reads.py` sends linearizable queries to other members, too.
+`crash_guard.py` prevents the repetition of a query that may have stopped its member.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ from raftify.errors.arguments import seconds as checked_seconds
 from raftify.errors.effects import EarlierEffect
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
+from raftify.raft.client.crash_guard import CrashGuard
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
 from raftify.raft.client.leader_call import LeaderCall, NodeRequest
 from raftify.raft.client.membership import MembershipChanges, first_members
@@ -214,6 +216,7 @@ class RaftServiceClient(MembershipChanges):
         self._default_change_timeout = change_timeout
         self._attempt_timeout = attempt_timeout
         self._random = source
+        self._guard = CrashGuard(endpoints)
         self._spread = SpreadReads(endpoints, source) if spread_reads else None
         self._stale = StaleReads(endpoints, source)
         #: The addresses at which a stream has failed. New streams avoid them until all have failed.
@@ -247,6 +250,13 @@ class RaftServiceClient(MembershipChanges):
                 among those of the node, or the first name of the node among those of the client.
         """
         self._endpoints.program_names = tuple(text("name", n) for n in as_list("names", names))
+
+    def lacks_isolation(self) -> bool:
+        """Return True if a member has reported `AbstractStateMachine.lacks_isolation`.
+
+        Provisional: a minor release can change this method.
+        """
+        return self._endpoints.lacks_isolation()
 
     # -- proposals and reads ----------------------------------------------------------------
 
@@ -443,7 +453,12 @@ class RaftServiceClient(MembershipChanges):
                 raise failure
 
     async def query(
-        self, data: bytes, *, stale: bool = False, timeout: float | None = None
+        self,
+        data: bytes,
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+        can_crash: bool = False,
     ) -> bytes:
         """Return the response of the leader's state machine to a query, without a log entry.
 
@@ -454,23 +469,35 @@ class RaftServiceClient(MembershipChanges):
         Args:
             stale: let one member answer from its local state, which may be old. It is the first
                 one of the client's addresses that works and has data, or else another member.
+            can_crash: the query may freeze or end a member whose state machine `lacks_isolation`.
+                If such a member falls silent during the query, no other member gets it.
+                A minor release can change this argument.
 
         Raises:
-            QueryFailed: the state machine has no `query`, or `query` raised an exception.
+            QueryFailed: the state machine has no `query`, or `query` raised an exception. With
+                `can_crash`, also if the member has fallen silent.
             PeerUnreachable: with `stale`, no member with a usable state answered within `timeout`.
         """
         question = data if type(data) is bytes else payload(data, "a query")
+        guard = None
+        if can_crash is not False and check_bool("can_crash", can_crash):
+            guard = self._guard
         if stale is not False and check_bool("stale", stale):
-            return await self._stale.query(question, checked_seconds(timeout, self._timeout))
+            return await self._stale.query(question, checked_seconds(timeout, self._timeout), guard)
         if self._spread is not None:
             seconds = checked_seconds(timeout, self._timeout)
-            return await self._spread.query(question, seconds, self._query_leader)
-        return await self._query_leader(question, timeout)
+            return await self._spread.query(question, seconds, guard, self._query_leader)
+        return await self._query_leader(question, timeout, guard)
 
-    def _query_leader(self, data: bytes, timeout: float | None) -> Awaitable[bytes]:
-        return self._on_leader(
-            lambda node, remaining: node.query(data, timeout=remaining), timeout, repeatable=True
-        )
+    def _query_leader(
+        self, data: bytes, timeout: float | None, guard: CrashGuard | None
+    ) -> Awaitable[bytes]:
+        def attempt(node: RemoteNode, remaining: float) -> Awaitable[bytes]:
+            if guard is None:
+                return node.query(data, timeout=remaining)
+            return guard.query_leader(node, data, remaining)
+
+        return self._on_leader(attempt, timeout, repeatable=True)
 
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return the leader's commit index after a quorum has confirmed the leader.

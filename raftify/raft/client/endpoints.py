@@ -167,7 +167,7 @@ class EndpointTracker:
         self._deadline = 0.0
         self._loop: asyncio.AbstractEventLoop | None = None
         self._lock = threading.Lock()  # for the change of the event loop
-        self._closed = False
+        self.is_closed = False
 
     # -- the event loop ---------------------------------------------------------------------
 
@@ -233,6 +233,11 @@ class EndpointTracker:
             nodes[address] = node
         return node
 
+    def describe_connection(self, node: RemoteNode) -> tuple[str, bool]:
+        """Return the address of the leader or the silent leader `node`, and True for a relay."""
+        address = self.silent[1] if self.silent and node is self.silent[0] else self.leader_address
+        return address, node is self._relays.get(address)
+
     def connect_as_member(self, address: str, caller: Handshake) -> RemoteNode:
         """Return a new connection whose calls have the proof of a member. Close it after use."""
         node = self._connect(address, self._config, cluster_id=self._cluster_id)
@@ -240,7 +245,7 @@ class EndpointTracker:
         return node
 
     def _check_open(self) -> None:
-        if self._closed:
+        if self.is_closed:
             raise TransportError("this client is closed: create another one")
 
     # -- knowledge about the cluster --------------------------------------------------------
@@ -310,6 +315,10 @@ class EndpointTracker:
         """Return the last view of `address` if it arrived after `since`, a time of the loop."""
         view, when = self._views.get(address, (None, since))
         return view if when > since else None
+
+    def lacks_isolation(self) -> bool:
+        """Return True if the last view of any known address has `lacks_isolation`."""
+        return any(self._views[a][0].lacks_isolation for a in self.addresses() if a in self._views)
 
     def describe_answers(self, since: float) -> str:
         """Describe the last answer of each address since `since`, a time of the event loop."""
@@ -469,6 +478,14 @@ class EndpointTracker:
             self._start(again, self.ask(address, PROBE_TIMEOUT))
             self._overdue_at[address] = now + self._config.request_timeout
         return [self._tasks[address], self._tasks[again]]
+
+    async def is_answering(self, address: str, timeout: float) -> bool:
+        """Return True if `address` answers a question. Concurrent calls share the question."""
+        self._wait_for_answers(timeout)
+        done, _ = await asyncio.wait(
+            self._questions(address), timeout=timeout, return_when=asyncio.FIRST_COMPLETED
+        )
+        return any(not question.cancelled() and question.result() for question in done)
 
     def _may_be_unreachable(self, leader: str) -> bool:
         """Return True if a relay may help, and False if the leader is probably only slow.
@@ -711,7 +728,7 @@ class EndpointTracker:
     async def close(self) -> None:
         """Close all connections. Pending requests fail. A second call has no effect."""
         self.enter()
-        self._closed = True
+        self.is_closed = True
         self.leader, self.leader_address, self.silent = None, "", None
         await settle(*(task for task in self._tasks.values() if not task.done()))
         nodes = [*self._nodes.values(), *self._relays.values()]

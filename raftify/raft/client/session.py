@@ -75,6 +75,7 @@ class Session:
         timeout: default seconds for all attempts of a call.
         max_attempts: a call ends after this many attempts with an unknown outcome; 0 for no limit.
             Set it if a request can stop the leader, so that it does not stop each next leader, too.
+            A function is called after the first such attempt, and returns the number.
         find_leader: is awaited with a `timeout` before each repetition, for example `read_index`.
             Set it with `max_attempts`. Otherwise all attempts could go to the same failed leader.
     """
@@ -84,7 +85,7 @@ class Session:
         propose: Callable[..., Awaitable[bytes]],
         timeout: float,
         *,
-        max_attempts: int = 0,
+        max_attempts: int | Callable[[], int] = 0,
         find_leader: Callable[..., Awaitable[object]] | None = None,
     ) -> None:
         self._propose = propose
@@ -156,7 +157,9 @@ class Session:
                         self._id = 0
                     timeout = _time_left(deadline)
                 except OutcomeUnknown as error:
-                    return await self._repeat(entry, deadline, error, self._max_attempts)
+                    wanted_attempts = self._max_attempts
+                    attempts = wanted_attempts() if callable(wanted_attempts) else wanted_attempts
+                    return await self._repeat(entry, deadline, error, attempts)
         except (DeadlineExceeded, NoLeader) as error:
             name_timeout(error, limit)
             raise

@@ -13,6 +13,7 @@ Invariants:
 
 - Before the client knows its cluster, it sends a query only to a node whose view it has accepted.
 - An error of the query itself, such as QueryFailed, is final. No other member runs that query.
+- A query that can crash its member stays with that member if it falls silent (`crash_guard.py`).
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from raftify.errors import (
     ShapeMismatch,
 )
 from raftify.errors.timeouts import has_used_timeout, naming_timeout
+from raftify.raft.client.crash_guard import CrashGuard
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 
 #: Seconds for which an address that has failed is tried after all others.
@@ -60,7 +62,7 @@ class StaleReads:
         #: By address: the time of the event loop at its last failure.
         self._failures: dict[str, float] = {}
 
-    async def query(self, data: bytes, timeout: float) -> bytes:
+    async def query(self, data: bytes, timeout: float, guard: CrashGuard | None) -> bytes:
         """Return the response of the first member that answers; see `RaftServiceClient.query`."""
         endpoints = self._endpoints
         started = endpoints.enter()
@@ -74,7 +76,7 @@ class StaleReads:
                 tried.add(address)
                 try:
                     with naming_timeout(timeout):
-                        response = await self._ask(address, data, deadline, patience)
+                        response = await self._ask(address, data, deadline, patience, guard)
                 except _MEMBER_ERRORS as error:
                     if has_used_timeout(error, deadline.remaining()):
                         raise
@@ -110,7 +112,12 @@ class StaleReads:
             raise rejection
 
     async def _ask(
-        self, address: str, data: bytes, deadline: Deadline, patience: float
+        self,
+        address: str,
+        data: bytes,
+        deadline: Deadline,
+        patience: float,
+        guard: CrashGuard | None,
     ) -> bytes | None:
         """Return the response of `address`, or None if a question to it fails.
 
@@ -124,7 +131,15 @@ class StaleReads:
 
         if not endpoints.has_cluster() and not await answers_question():
             return None
+        if (
+            guard is not None
+            and guard.needs_question(address, asyncio.get_running_loop().time())
+            and not await endpoints.is_answering(address, min(patience, deadline.remaining()))
+        ):
+            return None
         seconds = max(deadline.remaining(), 0.001)
+        if guard is not None and guard.is_exposed(address):
+            return await guard.query(endpoints.node(address), address, data, seconds, stale=True)
         response = asyncio.ensure_future(
             endpoints.node(address).query(data, timeout=seconds, stale=True)
         )

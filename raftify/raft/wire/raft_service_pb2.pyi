@@ -464,7 +464,7 @@ class ChangeConfigResponse(_message.Message):
     def __init__(self, membership: _Optional[_Union[Membership, _Mapping]] = ...) -> None: ...
 
 class GetPeersResponse(_message.Message):
-    __slots__ = ("node_id", "cluster_id", "leader_id", "leader_address", "membership", "problems", "term", "program_names")
+    __slots__ = ("node_id", "cluster_id", "leader_id", "leader_address", "membership", "problems", "term", "program_names", "lacks_isolation")
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     LEADER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -473,6 +473,7 @@ class GetPeersResponse(_message.Message):
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     PROGRAM_NAMES_FIELD_NUMBER: _ClassVar[int]
+    LACKS_ISOLATION_FIELD_NUMBER: _ClassVar[int]
     node_id: int
     cluster_id: str
     leader_id: int
@@ -481,7 +482,8 @@ class GetPeersResponse(_message.Message):
     problems: _containers.RepeatedScalarFieldContainer[str]
     term: int
     program_names: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, node_id: _Optional[int] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., term: _Optional[int] = ..., program_names: _Optional[_Iterable[str]] = ...) -> None: ...
+    lacks_isolation: bool
+    def __init__(self, node_id: _Optional[int] = ..., cluster_id: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., membership: _Optional[_Union[Membership, _Mapping]] = ..., problems: _Optional[_Iterable[str]] = ..., term: _Optional[int] = ..., program_names: _Optional[_Iterable[str]] = ..., lacks_isolation: bool = ...) -> None: ...
 
 class DiscoverRequest(_message.Message):
     __slots__ = ("address", "cluster_uid", "store_id")

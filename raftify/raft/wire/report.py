@@ -249,6 +249,7 @@ class NodeReport(Metrics):
             reach it), or "insecure" (nothing). Empty if its transport has no port.
         state_machine: the name of its class.
         has_digest: the state machine implements `digest`, so members can compare their states.
+        lacks_isolation: the code of a `State` class runs on threads, so its bugs can stop the node.
         waiting_for: what a node without a leader waits for.
         is_waiting_for_leader: `waiting_for` only says that a leader is missing. It names no other
             obstacle, such as a lost majority or wrong settings.
@@ -320,6 +321,7 @@ class NodeReport(Metrics):
     errors: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
     is_diverged: bool = False
     has_digest: bool = True
+    lacks_isolation: bool = False
     state_differences: int = 0
     last_backup_time: float = 0.0
     last_entries: tuple[ReportedEntry, ...] = ()

@@ -209,6 +209,15 @@ def test_names_come_first_in_one_table_of_80_columns() -> None:
     assert [line.split()[0] for line in lines[2:]] == ["machine", *(f"machine-{i}" for i in peers)]
 
 
+@pytest.mark.parametrize("has_threads", [True, False])
+def test_threads_are_shown_but_are_no_problem(has_threads: bool) -> None:
+    status = observe(report(2, lacks_isolation=has_threads)).status(0)
+    output = io.StringIO()
+    show_status(Console(file=output), status)
+    assert (status.healthy, status.problems) == (True, [])
+    assert ("`subprocess=True`" in output.getvalue()) == has_threads
+
+
 @pytest.mark.parametrize("has_digest", [True, False])
 def test_a_missing_digest_is_shown_but_is_no_problem(has_digest: bool) -> None:
     status = observe(report(2, has_digest=has_digest)).status(0)

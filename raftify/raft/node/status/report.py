@@ -106,12 +106,17 @@ def node_report(
         pending_proposals=len(requests.proposals),
         pending_reads=len(requests.reads),
         pending_conf_changes=len(conf_changes.waiters),
-        counts=counts_of(cast("AbstractStateMachine", state.state_machine)),
         queue=len(context.queue),
         last_backup_time=state.last_backup_time,
+        **_program(cast("AbstractStateMachine", state.state_machine)),
         **_comparison(context, health),
         **_measurements(context, now),
     )
+
+
+def _program(machine: AbstractStateMachine) -> dict[str, Any]:
+    """Return the fields of the report that the state machine sets."""
+    return {"counts": counts_of(machine), "lacks_isolation": bool(machine.lacks_isolation)}
 
 
 def _comparison(context: NodeContext, health: HealthMonitor) -> dict[str, Any]:

@@ -55,6 +55,7 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
 )
+from raftify.errors.reasons import ErrorReason
 from raftify.raft.config import Config
 from raftify.raft.service import Caller
 from raftify.raft.transport.connection.channel import Dialer, max_payload_bytes
@@ -431,11 +432,17 @@ class QueryStream(ProposalStream):
     """Sends queries and requests for a read index to one node, and resolves their futures.
 
     A read has no effect. So a lost result is `PeerUnreachable`, and the caller can repeat the read.
+    Its reason `RESPONSE_LOST` says that the node may have received the read.
     """
 
     _RPC = "QueryStream"
     _ITEM, _ITEMS = "query", "queries"
     _LOST = PeerUnreachable
+
+    def _fail_sent(self, error: RaftifyError) -> None:
+        if isinstance(error, PeerUnreachable):
+            error._with_reason(ErrorReason.RESPONSE_LOST)
+        super()._fail_sent(error)
 
     def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
         if error is not None and isinstance(typed := typed_error_in(error), NodeStopped):

@@ -186,6 +186,7 @@ class RpcClient(ABC):
             problems=tuple(response.problems),
             term=response.term,
             program_names=tuple(response.program_names),
+            lacks_isolation=response.lacks_isolation,
         )
 
     async def discover(

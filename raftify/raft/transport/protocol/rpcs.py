@@ -304,6 +304,7 @@ async def GET_PEERS(node: NodeApi, _request: pb.Empty, timeout: float) -> pb.Get
         problems=view.problems,
         term=view.term,
         program_names=view.program_names,
+        lacks_isolation=view.lacks_isolation,
     )
 
 

@@ -1,0 +1,103 @@
+"""CrashGuard: keeps a query that may have stopped one member away from the other members.
+
+A read has no effect, so a client normally repeats it on another member if its response is lost. But
+a query can run code of an application in the member's process (`lacks_isolation` of the state
+machine). If that code holds the GIL or crashes, each repetition stops one more member, and one call
+stops the cluster. So such a query fails with QueryFailed if its member has received it, and then
+falls silent. The client cannot tell this from another failure of the member during the query.
+
+A member can also be dead before the query is sent. A machine without power sends no error, so the
+connection still accepts the query. Therefore the client sends the query only to a member that has
+just answered. Otherwise it first asks the member for its view of the cluster.
+
+For example, node 1 loses power while the client is idle. The next read asks node 1, gets no answer,
+and goes to node 2. If node 1 answers the question, receives the query, and then freezes, the read
+fails. The next read goes to node 2.
+
+Invariants:
+
+- A query that a member without isolation may be running is sent again only after an answer of that
+  member, such as NotLeader or NodeStopped.
+- No relay forwards such a query, because it would repeat it. The relay answers it from its state.
+- A busy client needs no questions, because each response shows that the member works.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from typing import Final
+
+from raftify.errors import PeerUnreachable, QueryFailed
+from raftify.errors.reasons import ErrorReason
+from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
+from raftify.raft.transport.interface import RemoteNode
+
+#: Seconds after an answer of a member in which it gets queries without a question.
+_RECENT: Final = 0.1
+
+
+class CrashGuard:
+    """Sends the queries of one client that can crash a member."""
+
+    def __init__(self, endpoints: EndpointTracker) -> None:
+        self._endpoints = endpoints
+        #: By address: the time of the event loop at the last response to a query.
+        self._responded_at: dict[str, float] = {}
+
+    def is_exposed(self, address: str) -> bool:
+        """Return True unless the member at `address` is known to survive each query."""
+        view = self._endpoints.view_since(address, -math.inf)
+        return view is None or view.lacks_isolation
+
+    def needs_question(self, address: str, now: float) -> bool:
+        """Return True if the member must show that it works before it gets a query."""
+        if 0 <= now - self._responded_at.get(address, -math.inf) < _RECENT:
+            return False
+        return self.is_exposed(address) and not self._endpoints.view_since(address, now - _RECENT)
+
+    async def query_leader(self, node: RemoteNode, data: bytes, timeout: float) -> bytes:
+        """Like `query`, for the connection that `EndpointTracker` uses as the leader."""
+        address, is_relay = self._endpoints.describe_connection(node)
+        local = is_relay and self.is_exposed(address)
+        return await self.query(node, address, data, timeout, local=local)
+
+    async def query(
+        self,
+        node: RemoteNode,
+        address: str,
+        data: bytes,
+        timeout: float,
+        *,
+        stale: bool = False,
+        local: bool = False,
+    ) -> bytes:
+        """Make one attempt of a query on `node`, which is a connection to `address`.
+
+        Raises:
+            QueryFailed: also if the query may have stopped the member.
+            PeerUnreachable: the query can be sent to another member.
+        """
+        now = asyncio.get_running_loop().time
+        if self.needs_question(address, start := now()):
+            if not await self._endpoints.is_answering(address, min(timeout, PROBE_TIMEOUT)):
+                raise PeerUnreachable(f"{address} does not answer, so the query was not sent")
+            timeout = max(start + timeout - now(), 0.001)
+        try:
+            response = await node.query(data, timeout=timeout, stale=stale, local=local)
+        except PeerUnreachable as error:
+            is_lost = error.reason is ErrorReason.RESPONSE_LOST
+            if is_lost and self.is_exposed(address) and not self._endpoints.is_closed:
+                raise fell_silent(address) from error
+            raise
+        self._responded_at[address] = now()
+        return response
+
+
+def fell_silent(address: str) -> QueryFailed:
+    """Return the error for a query that may have stopped the member at `address`."""
+    return QueryFailed(
+        f"the member at {address} has frozen, ended or become unreachable during the query. The "
+        "query can be the cause, so it was not sent to another member: see that member's log. With "
+        "`subprocess=True`, a query cannot stop a member, and the client repeats it"
+    )
