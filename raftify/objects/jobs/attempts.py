@@ -15,9 +15,9 @@ without other timers. The last attempt of a suspect does not overlap with any ot
 A job can also stop its leader cleanly, but usually an operator does that. So the first ten clean
 stops during the attempts of a job are excused. Each later one makes the attempt unfinished.
 
-For example, the effects A and B run on node 1, and A crashes the process. Node 2 finds both still
-RUNNING, starts them again, and crashes, too. The next leader runs them one after the other. B
-succeeds, and A crashes a third leader, and becomes a dead letter.
+With threads, a job can really stop its leader, so its second lost leader ends it. For example, the
+effects A and B run on node 1, and A crashes the process. Node 2 finds both still RUNNING, and runs
+them one after the other. B succeeds, and A crashes node 2, too, and becomes a dead letter.
 
 Invariants:
 
@@ -56,6 +56,9 @@ MAX_FAILURES: Final = 10
 #: A job also becomes a dead letter after this number of attempts that did not end, for example by
 #: a crash or the time limit. The limit is low, because each such attempt stops all commands.
 MAX_UNFINISHED: Final = 3
+#: With threads, a job ends after this number of lost leaders, because it can be the cause. The
+#: limit 1 would end correct jobs at each crash.
+_MAX_LOST_WITH_THREADS: Final = 2
 #: This number of clean stops of its leaders does not count against a job. A rolling restart can
 #: interrupt a long job once for each voter, so this is enough for two restarts of five voters.
 _EXCUSED_STOPS: Final = 10
@@ -90,6 +93,7 @@ class Attempts:
         view: the state, with the changes up to the last `flush`.
         now: the leader's own wall clock. It also follows a small step back, unlike `Context.now`.
         term: during a `Claim`, the leader's term.
+        has_threads: during a `Claim`, the leader runs the jobs in its own process.
     """
 
     def __init__(self, definition: Definition, view: Reader, context: Context) -> None:
@@ -102,6 +106,7 @@ class Attempts:
         self.elapsed = origin.elapsed
         self.is_clock_unset = is_unset(context._timestamp, origin.wall_clock)
         self.term = 0
+        self.has_threads = False
 
     def flush(self) -> None:
         """Move the changes of the jobs to the outcome, and show them to later scans."""
@@ -150,7 +155,12 @@ class Attempts:
 
     def unfinished(self, job: JobRecord) -> int:
         """Return the number of the unfinished attempts that count against a job."""
-        return job.unfinished + len(self.counted_terms(job))
+        lost = len(self.counted_terms(job))
+        count = job.unfinished + lost
+        if lost and self.has_threads:
+            # The first lost leader leaves one attempt.
+            return max(count, MAX_UNFINISHED - _MAX_LOST_WITH_THREADS + lost)
+        return count
 
     def wait_for_time(self, job: JobRecord, **values: object) -> None:
         """Return a job to the queue for its `time`, for example after a step back of the clock."""

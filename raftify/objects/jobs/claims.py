@@ -76,6 +76,7 @@ class Claim(Struct, array_like=True, tag=True):
         suspects: the names of those running jobs that have had unfinished attempts, by their keys.
         term: the term of this leader.
         prefers_trial: the trial of a backoff goes before the other timers that are due.
+        has_threads: this leader runs the jobs in its own process, so they can stop it.
     """
 
     busy: dict[str, int] = {}
@@ -83,6 +84,7 @@ class Claim(Struct, array_like=True, tag=True):
     suspects: dict[str, str] = {}
     term: int = 0
     prefers_trial: bool = False
+    has_threads: bool = False
 
 
 class Claimed(Struct, array_like=True):
@@ -141,6 +143,7 @@ class Claimer:
         if pauses.of_all is not None:
             return claimed
         self._attempts.term = step.term
+        self._attempts.has_threads = step.has_threads
         suspects = filter(None, (self._jobs.find(name, key) for key, name in step.suspects.items()))
         self._running_unfinished = max(map(self._attempts.unfinished, suspects), default=0)
         if self._attempts.is_clock_unset:

@@ -11,6 +11,9 @@ For example, node 1 runs a timer in term 4, and transfers its role to node 2. No
 `Survived(4)`, and node 2 repeats the timer without counting the first attempt. If node 1 stops
 cleanly, it sends the report before the stop: to node 2, or to itself if it still leads.
 
+If all members stop together, no majority can store the report. So a stopping member writes its
+unsent reports to a file beside its records, and sends them after its next start.
+
 A job can cause a clean stop, too, for example by sending SIGTERM to its own process. The member
 cannot tell this from the stop by an operator. So the report says whether the member stops, and
 `attempts.py` excuses only a limited number of stops for each job. Transfers have no such limit.
@@ -22,19 +25,26 @@ loop was blocked shortly before the end of the term. A pause of the whole proces
 Invariants:
 
 - A member sends no report for a term whose attempts have all ended.
-- A report is repeated until it is stored or the member stops. A repetition has no effect.
+- A report is repeated until it is stored, also after a clean restart. A repetition has no effect.
 """
 
 from __future__ import annotations
 
 import asyncio
 import math
-from typing import Any, Final
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
 
+from msgspec import MsgspecError, msgpack
+
+from raftify.concurrency.files import private_opener
 from raftify.concurrency.tasks import BackgroundTasks
+from raftify.concurrency.threads import run_in_pool
 from raftify.errors import NodeStopped, RaftifyError
 from raftify.objects.jobs.operation import operate_request
 from raftify.objects.jobs.steps import Survived
+from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 
 #: Election timeouts between two checks of the event loop.
@@ -45,6 +55,8 @@ _BLOCKED: Final = 0.5
 _BLOCKED_MEMORY: Final = 5
 #: Seconds until a failed report is sent again.
 _RETRY_DELAY: Final = 0.5
+#: The file with the unsent reports, in the directory of the records.
+_FILE: Final = "SURVIVED"
 
 
 class SurvivalReports:
@@ -56,7 +68,7 @@ class SurvivalReports:
 
     def __init__(
         self,
-        raft: Raft[Any],
+        raft: Raft[Replica],
         background: BackgroundTasks,
         election_timeout: float,
     ) -> None:
@@ -72,6 +84,13 @@ class SurvivalReports:
         self._blocked_at = -math.inf
         self._sending: set[asyncio.Task[None]] = set()
         self._is_stopping = False
+        #: The reports that are not stored yet.
+        self._unsent: list[Survived] = []
+        directory = raft.state_machine().path
+        self._file = None if directory is None else directory / _FILE
+        if self._file is not None:
+            resending = asyncio.create_task(self._send_saved(self._file), name="raftify-survived")
+            background.add(resending, "report the attempts of jobs before the last stop")
 
     def begin(self, key: str) -> None:
         """Record that an attempt of the job with this key begins."""
@@ -92,6 +111,7 @@ class SurvivalReports:
         self._note_blocking()
         if self._open and self._loop.time() > self._blocked_at + _BLOCKED_MEMORY * self._unit:
             report = Survived(term, self._raft.leadership(term).is_stopping)
+            self._unsent.append(report)
             task = asyncio.create_task(self._send(report), name="raftify-survived")
             self._sending.add(task)
             task.add_done_callback(self._sending.discard)
@@ -101,6 +121,10 @@ class SurvivalReports:
     async def finish(self) -> None:
         """Wait until each report is stored or has failed once more. The member stops."""
         self._is_stopping = True
+        if self._unsent and self._file is not None:
+            # Write it first, because the stop can lack the time for the wait below.
+            with suppress(OSError, RaftifyError):
+                await run_in_pool(None, _save, self._file, [*self._unsent])
         if self._sending:
             await asyncio.wait(self._sending)
 
@@ -119,6 +143,15 @@ class SurvivalReports:
         if now - self._checked_at > _BLOCKED * self._unit:
             self._blocked_at = now
 
+    async def _send_saved(self, file: Path) -> None:
+        """Send the reports that `finish` has written, and delete the file."""
+        reports = await run_in_pool(None, _load, file)
+        self._unsent += reports
+        for report in reports:
+            await self._send(report)
+        if reports and not self._is_stopping:
+            await run_in_pool(None, file.unlink)
+
     async def _send(self, report: Survived) -> None:
         while True:
             try:
@@ -128,4 +161,18 @@ class SurvivalReports:
                     return
                 await asyncio.sleep(_RETRY_DELAY)
             else:
+                self._unsent.remove(report)
                 return
+
+
+def _save(file: Path, reports: list[Survived]) -> None:
+    with open(file, "wb", opener=private_opener) as output:
+        output.write(msgpack.encode(reports))
+
+
+def _load(file: Path) -> list[Survived]:
+    """Return the saved reports. The loss of the file only lets an attempt count."""
+    try:
+        return msgpack.decode(file.read_bytes(), type=list[Survived])
+    except (OSError, MsgspecError):
+        return []
