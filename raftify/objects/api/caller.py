@@ -34,8 +34,16 @@ from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
 from raftify.concurrency.watch import ClusterWatch, Contact
-from raftify.errors import ConfigError, LocalApplyPending, NodeStopped, RaftifyError, ShapeMismatch
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    LocalApplyPending,
+    NodeStopped,
+    RaftifyError,
+    ShapeMismatch,
+)
 from raftify.errors.arguments import check_bool, check_int, seconds
+from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.timeouts import name_timeout
 from raftify.objects.jobs.idempotency import key_header
 from raftify.objects.prefixes import POSITION_QUERY
@@ -64,6 +72,10 @@ _MAX_ATTEMPTS_WITH_THREADS: Final = 2
 #: Seconds until a client repeats a read that the leader has refused because of its shape.
 _RETRY_INTERVAL: Final = 0.05
 _NO_SPAN: Final = nullcontext()
+_DEBUGGER_NOTE: Final = (
+    "A debugger is active, but the read of a Client does not wait for it: use "
+    "`with_options(timeout=3600)`, or read through the Node"
+)
 
 
 class StateCaller(Generic[S]):
@@ -112,6 +124,7 @@ class StateCaller(Generic[S]):
             self._config.proposal_timeout,
             max_attempts=max_attempts,
             find_leader=target.read_index,
+            waits_for_debugger=True,
         )
         self._origin._connection = (target, session)
 
@@ -271,6 +284,8 @@ class StateCaller(Generic[S]):
                     raise
             except RaftifyError as error:
                 name_timeout(error, timeout)
+                if isinstance(error, DeadlineExceeded) and has_debugged_within(timeout):
+                    error.add_note(_DEBUGGER_NOTE)
                 raise
             await asyncio.sleep(min(_RETRY_INTERVAL, handover))
             remaining = max(start + timeout - now(), 0.001)

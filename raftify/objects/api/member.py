@@ -55,6 +55,7 @@ from raftify.errors import (
     StorageError,
     UnsupportedCommand,
 )
+from raftify.errors.debuggers import DebuggableTimeout
 from raftify.errors.timeouts import timed_out
 from raftify.objects.api.caller import R, S, StateCaller
 from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRunner, EffectRuns
@@ -466,7 +467,7 @@ class Member(StateCaller[S]):
             await raft.read_index(timeout=timeout)
         elif not service.has_data:
             await raft.query(EMPTY_QUERY, stale=True, timeout=timeout)
-        limit = asyncio.timeout_at(deadline.at)
+        limit = DebuggableTimeout(deadline.at, timeout)
         try:
             async with limit:
                 return await service.read(

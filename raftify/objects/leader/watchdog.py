@@ -21,7 +21,8 @@ Invariants:
 - A job does not count as failed if one of its commands was blamed. Otherwise a caller could move
   the leadership with commands that end their process.
 - The first job that succeeds ends the problem.
-- The seconds are sums of intervals, so a pause of the whole process does not count.
+- The seconds are sums of intervals, so a pause of the whole process does not count. Neither does
+  the time with an active debugger, which can also stop outside of a command, as in a migration.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from functools import partial
 from typing import Final
 
 from raftify.errors import StorageError
+from raftify.errors.debuggers import is_debugging
 from raftify.objects.leader.executor import IDLE, Batch, Request
 from raftify.objects.leader.threads import Runner
 from raftify.objects.store.replica import Replica
@@ -147,7 +149,7 @@ class Watchdog:
             return
         if not self._is_running:
             self._request_probe()
-        if has_jobs and self._runner.position() == IDLE:
+        if has_jobs and self._runner.position() == IDLE and not is_debugging():
             self._stalled_seconds += _INTERVAL
             if self._stalled_seconds >= (_FAILING_SECONDS if self._cause else _WAITING_SECONDS):
                 cause = (

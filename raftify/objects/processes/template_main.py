@@ -76,6 +76,7 @@ from raftify.objects.processes.template import (
 )
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.globals import find_reseeders
+from raftify.objects.state.jobs.effects import mistake
 from raftify.objects.tracing.child import prepare_template
 
 #: Seconds for a child to write its stack.
@@ -151,8 +152,17 @@ def _prepare_forks() -> None:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a killed child cannot flush
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    if os.environ.get("PYTHONBREAKPOINT", "") == "":  # other values select no or a remote debugger
+        sys.breakpointhook = _refuse_breakpoint
     tune_interpreter()
     gc.freeze()  # a collection in a child would copy the shared pages
+
+
+def _refuse_breakpoint(*_args: object, **_options: object) -> NoReturn:
+    raise mistake(
+        "`breakpoint()` does not work in a child process, which has no terminal: debug this code "
+        "in a unit test, or on a Node without `subprocess=True`"
+    )
 
 
 @dataclass(slots=True, eq=False)

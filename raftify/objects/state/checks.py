@@ -73,7 +73,8 @@ _IO_EVENTS: Final = {
 #: facts about the machine, debuggers, and finalizers.
 _HARMLESS_PACKAGES: Final = frozenset({
     "logging", "loguru", "structlog", "sentry_sdk", "opentelemetry", "importlib", "tempfile",
-    "platform", "uuid", "bdb", "pdb", "debugpy", "_pydevd_bundle", "coverage",
+    "platform", "uuid", "bdb", "pdb", "ipdb", "pudb", "debugpy", "pydevd", "_pydevd_bundle",
+    "_pydev_bundle", "_pydevd_sys_monitoring", "coverage",
     "statsd", "datadog", "prometheus_client", "weakref",
 })  # fmt: skip
 

@@ -48,6 +48,7 @@ from raftify.errors import (
     TransportError,
 )
 from raftify.errors.arguments import seconds
+from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import has_used_timeout, name_timeout, without_timeout
 from raftify.raft.client.payloads import payload
@@ -78,6 +79,8 @@ class Session:
             A function is called after the first such attempt, and returns the number.
         find_leader: is awaited with a `timeout` before each repetition, for example `read_index`.
             Set it with `max_attempts`. Otherwise all attempts could go to the same failed leader.
+        waits_for_debugger: a call continues after its timeout while a debugger is active in this
+            process, and `find_leader` succeeds. The debugger may have stopped in the request.
     """
 
     def __init__(
@@ -87,11 +90,13 @@ class Session:
         *,
         max_attempts: int | Callable[[], int] = 0,
         find_leader: Callable[..., Awaitable[object]] | None = None,
+        waits_for_debugger: bool = False,
     ) -> None:
         self._propose = propose
         self._timeout = timeout
         self._max_attempts = max_attempts
         self._find_leader = find_leader
+        self._waits_for_debugger = waits_for_debugger
         #: The id from the cluster, or 0 while the session is not registered.
         self._id = 0
         #: Exists while one call registers the session. The other calls wait for it.
@@ -157,9 +162,7 @@ class Session:
                         self._id = 0
                     timeout = _time_left(deadline)
                 except OutcomeUnknown as error:
-                    wanted_attempts = self._max_attempts
-                    attempts = wanted_attempts() if callable(wanted_attempts) else wanted_attempts
-                    return await self._repeat(entry, deadline, error, attempts)
+                    return await self._repeat_request(entry, deadline, error, limit)
         except (DeadlineExceeded, NoLeader) as error:
             name_timeout(error, limit)
             raise
@@ -171,6 +174,21 @@ class Session:
                 self._lowest_pending = number
             else:
                 self._finished.add(number)
+
+    async def _repeat_request(
+        self, entry: bytes, deadline: float, last_error: Exception, timeout: float
+    ) -> bytes:
+        """Like `_repeat`. For a debugger, the deadline can move by further `timeout` seconds."""
+        attempts = self._max_attempts() if callable(self._max_attempts) else self._max_attempts
+        while True:
+            try:
+                return await self._repeat(entry, deadline, last_error, attempts)
+            except DeadlineExceeded:
+                if not (self._waits_for_debugger and has_debugged_within(timeout)):
+                    raise
+                deadline = asyncio.get_running_loop().time() + timeout
+                if not await self._has_leader(deadline):
+                    raise
 
     async def _repeat(
         self, entry: bytes, deadline: float, last_error: Exception, max_attempts: int = 0

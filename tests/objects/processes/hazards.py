@@ -34,6 +34,10 @@ class Hazards(State):
     origin: Origin | None = None
 
     @command
+    def debug(self) -> None:
+        breakpoint()  # noqa: T100 - a child refuses it
+
+    @command
     def add(self) -> int:
         self.count += 1
         return self.count

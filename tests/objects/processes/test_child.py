@@ -201,3 +201,8 @@ async def test_a_child_without_descriptors_is_reported_and_continues_later(
     resource.prlimit(child, resource.RLIMIT_NOFILE, limits)
     assert await call == count + 1
     assert replica.can_lead
+
+
+async def test_a_breakpoint_names_the_way_to_debug(node: Node[Hazards]) -> None:
+    with pytest.raises(CommandFailed, match="on a Node without `subprocess=True`"):
+        await node.call(Hazards.debug)
