@@ -76,6 +76,11 @@ def errand(action: str, log: str) -> str:
 
 
 @effect(timeout=60)
+def crowded_errand(action: str, log: str) -> str:
+    return act(action, log)
+
+
+@effect(timeout=60)
 async def async_errand(action: str, log: str) -> str:
     return await act_in_a_task(action, log)
 

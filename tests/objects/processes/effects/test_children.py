@@ -202,6 +202,23 @@ async def test_the_forks_for_crashing_jobs_are_delayed(
     assert times[3] - times[0] >= (1 + 2 + 4) * effects._MIN_DELAY
 
 
+async def test_the_children_of_jobs_that_run_alone_are_limited(
+    office: Office, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(effects, "_MAX_CHILDREN", 1)
+    logs = await office.start(errands.crowded_errand, "wait", "wait")
+    await until(lambda: all(map(runs_in, logs)))
+    os.kill(runs_in(logs[0])[0], signal.SIGKILL)
+    for log in logs:
+        await office.job_when(log, lambda job: job.attempts == 2)
+    await until(lambda: sum(len(runs_in(log)) for log in logs) > 2)
+    assert await office.run(errands.crowded_errand) == "done"
+    assert sum(len(runs_in(log)) for log in logs) == 3
+    for log in logs:
+        log.with_suffix(".go").touch()
+    assert [await office.outcome(log) for log in logs] == ["done"] * 2
+
+
 async def test_the_end_of_a_leadership_lets_a_thread_finish(office: Office) -> None:
     [thread] = await office.start(errands.single_errand, "wait")
     [task] = await office.start(errands.async_errand, "await once")
