@@ -1,9 +1,10 @@
-"""Measure the lateness of timers, the cost of waiting ones, and a backlog. Needs Linux."""
+"""Measure the lateness of timers, the cost of waiting ones, a backlog, and effects. Needs Linux."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
+from functools import partial
 from time import time
 
 from benchmarks.driver import P50, P99, Cluster, InvalidRun, Program
@@ -13,24 +14,30 @@ from benchmarks.run import Run, create_parser
 
 _TIMEOUT = 1800.0
 _TIMERS_PER_SECOND = 200
+_EFFECTS_PER_SECOND = 100
+_DUE_EFFECTS = 10_000
 _YEAR = 365 * 24 * 3600.0
 SLOWEST, MEMORY, ENTRIES = "slowest ms", "MiB", "new log entries"
 
 
-async def plan(cluster: Cluster, count: int, first: float, gap: float = 0.0) -> float:
+async def plan(
+    cluster: Cluster, count: int, first: float, gap: float = 0.0, kind: str = ""
+) -> float:
     """Schedule timers with `gap` seconds between them. Return the seconds that this took."""
     start = time()
-    await cluster.leader.call("plan", count, first, gap, timeout=_TIMEOUT)
+    await cluster.leader.call("plan", count, first, gap, kind, timeout=_TIMEOUT)
     if time() > first:
         raise InvalidRun("the first timer was due before the last one was scheduled")
     return time() - start
 
 
-async def plan_soon(cluster: Cluster, count: int, gap: float, margin: float) -> float:
+async def plan_soon(
+    cluster: Cluster, count: int, gap: float, margin: float, kind: str = ""
+) -> float:
     """Like `plan`, for timers that begin `margin` seconds after its end. Return their time."""
-    trial = await plan(cluster, min(count, STEP), time() + _YEAR)
+    trial = await plan(cluster, min(count, STEP), time() + _YEAR, kind=kind)
     first = time() + 2 * trial * max(1, count / STEP) + margin + 1
-    await plan(cluster, count, first, gap)
+    await plan(cluster, count, first, gap, kind)
     cluster.acknowledged += count
     return first
 
@@ -86,12 +93,43 @@ async def backlog(run: Run, cluster: Cluster) -> None:
     run.results.add_target("backlog, longest added delay in ms", delay, 100, at_most=True)
 
 
-PARTS = {"lateness": lateness, "backlog": backlog, "waiting": waiting}
+async def effects(place: str, run: Run, cluster: Cluster) -> None:
+    """Measure effects that do nothing. `place` says where they run, for the rows."""
+
+    async def run_effects(kind: str, count: int, gap: float) -> list[dict[str, float]]:
+        first = cluster.acknowledged
+        await plan_soon(cluster, count, gap, 0, kind)
+        return list(await cluster.leader.call("effects", first, count, timeout=_TIMEOUT))
+
+    note = (
+        f"The latencies are for {_EFFECTS_PER_SECOND} effects per second, from the time of a job "
+        "until its effect begins, and until its `then` begins. The rate is for a backlog."
+    )
+    table = run.results.table("Effects", note)
+    steady = round(_EFFECTS_PER_SECOND * run.seconds) + 1
+    due = 50 if run.arguments.quick else _DUE_EFFECTS
+    for kind in "def", "async def":
+        begin, end = await run_effects(kind, steady, 1 / _EFFECTS_PER_SECOND)
+        _, of_backlog = await run_effects(kind, due, 0)
+        values = {"effects per second": 1000 * due / of_backlog[SLOWEST]}
+        for name in P50, P99:
+            values |= {f"begin, {name}": begin[name], f"then, {name}": end[name]}
+        table.record(f"{kind}, {place}", values)
+
+
+PARTS = {
+    "lateness": lateness,
+    "backlog": backlog,
+    "waiting": waiting,
+    "effects": partial(effects, "in the member"),
+    "children": partial(effects, "in a child"),
+}
 
 
 async def measure(run: Run) -> None:
-    program = Program((sys.executable, "-m", "benchmarks.jobs_node"))
     for name in run.arguments.only * run.rounds:
+        options = {"subprocess": 1} if name == "children" else {}
+        program = Program((sys.executable, "-m", "benchmarks.jobs_node"), options)
         with run.part(name):
             async with Cluster.open(program, run.directory) as cluster:
                 await PARTS[name](run, cluster)

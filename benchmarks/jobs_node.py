@@ -8,7 +8,7 @@ from time import time
 
 from benchmarks.load import percentile
 from benchmarks.process import Setup, run_process, serve
-from raftify import Node, State, command, context
+from raftify import Node, State, Table, command, context, effect, query
 
 #: The timers that one command schedules.
 STEP = 2000
@@ -17,15 +17,47 @@ STEP = 2000
 _lateness: list[float] = []
 
 
+@effect
+def plain_effect(due: float) -> float:
+    return time() - due
+
+
+@effect
+async def async_effect(due: float) -> float:
+    return time() - due
+
+
 class Timers(State):
     rings: int = 0
     calls: int = 0
+    #: For each effect, the seconds from its time until it began, and until its `then` began.
+    effects: Table[int, tuple[float, float]]
 
     @command(time_limit=60)
-    def plan(self, count: int, first: float, gap: float) -> None:
+    def plan(self, count: int, first: float, gap: float, kind: str) -> None:
+        """Schedule timers, or with the `kind` "def" or "async def" effects."""
         for number in range(count):
             due = first + number * gap
-            context().schedule(datetime.fromtimestamp(due, UTC), Timers.ring, due)
+            when = datetime.fromtimestamp(due, UTC)
+            if kind == "def":
+                context().schedule(when, plain_effect, due).then(Timers.end_effect, due)
+            elif kind == "async def":
+                context().schedule(when, async_effect, due).then(Timers.end_effect, due)
+            else:
+                context().schedule(when, Timers.ring, due)
+
+    @command
+    def end_effect(self, lateness: float, due: float) -> None:
+        self.effects[self.rings] = lateness, time() - due
+        self.rings += 1
+
+    @query
+    def count_rings(self) -> int:
+        return self.rings
+
+    @query(time_limit=60)
+    def times_of_effects(self, first: int) -> list[tuple[float, float]]:
+        return [times for _, times in self.effects.scan(first)]
 
     @command
     def ring(self, due: float) -> None:
@@ -50,10 +82,18 @@ async def run_node(setup: Setup) -> None:
         leads = node.raft.is_leader()
         return {"leader": leads, "term": metrics.term, "writes": writes, "last": metrics.last_index}
 
-    async def plan(count: int, first: float, gap: float) -> None:
+    async def plan(count: int, first: float, gap: float, kind: str) -> None:
+        patient = node.with_options(timeout=120)
         for start in range(0, count, STEP):
             size = min(STEP, count - start)
-            await node.with_options(timeout=120).call(Timers.plan, size, first + start * gap, gap)
+            await patient.call(Timers.plan, size, first + start * gap, gap, kind)
+
+    async def effects(first: int, count: int) -> list[dict[str, float]]:
+        """Wait for `count` effects after the `first` ones. Summarize each of their two times."""
+        while await node.read(Timers.count_rings) < first + count:  # noqa: ASYNC110 - a poll
+            await asyncio.sleep(0.25)
+        times = await node.read(Timers.times_of_effects, first)
+        return [_summary([*column]) for column in zip(*times, strict=True)]
 
     async def lateness(count: int) -> dict[str, float]:
         """Wait for the runs of `count` timers. A read would compete with them."""
@@ -76,8 +116,9 @@ async def run_node(setup: Setup) -> None:
         address=setup.addresses[setup.index],
         cluster=setup.addresses,
         data_dir=setup.directory,
+        subprocess="subprocess" in setup.options,
     ) as node:
-        await serve(lambda _: node.call(Timers.call), state, plan, lateness, call_until)
+        await serve(lambda _: node.call(Timers.call), state, plan, lateness, effects, call_until)
 
 
 if __name__ == "__main__":

@@ -281,3 +281,4 @@ async def test_measuring_timers(tmp_path: Path) -> None:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
     assert "timers per second" in (tmp_path / "jobs.md").read_text()
+    assert "async def, in a child" in (tmp_path / "jobs.md").read_text()
