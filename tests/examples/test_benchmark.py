@@ -277,7 +277,9 @@ async def test_measuring_a_state_class(tmp_path: Path) -> None:
 @pytest.mark.long
 @pytest.mark.timeout(180)
 async def test_measuring_timers(tmp_path: Path) -> None:
-    async with program("-m", "benchmarks.jobs", "--quick", "--results", str(tmp_path)) as bench:
+    parts = "--only", "lateness", "backlog", "waiting", "children"  # "effects" has the same code
+    options = "--quick", "--results", str(tmp_path), *parts
+    async with program("-m", "benchmarks.jobs", *options) as bench:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
     assert "timers per second" in (tmp_path / "jobs.md").read_text()

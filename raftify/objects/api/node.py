@@ -57,7 +57,7 @@ class Node(Member[S]):
             crashes, takes all memory or hangs in C code fails alone. The child imports the module
             of `state`. The start fails if a command reads a global that has another value there,
             for example because `main` has assigned it. Keep a value that changes in the state.
-            The child does not inherit RAFTIFY_SECRET and RAFTIFY_SECRET_FILE.
+            Only effects get RAFTIFY_SECRET and RAFTIFY_SECRET_FILE, after the import.
         child_setup: a function of a module, without arguments, that each new child process calls.
             It is for libraries that `main` sets up, such as Sentry or the instrumentation of an
             HTTP client. The node does not call it in this process. Log records and spans of a

@@ -12,6 +12,9 @@ unfinished attempt ends a job like its last failure. A crash interrupts all runn
 them can be the cause. So a job with unfinished attempts is a *suspect*. A suspect timer is claimed
 without other timers. The last attempt of a suspect does not overlap with any other suspect.
 
+An effect that loses its child process stops no leader. `steps.py` counts that as an ordinary
+failure, if the job was alone in that process.
+
 A job can also stop its leader cleanly, but usually an operator does that. So the first ten clean
 stops during the attempts of a job are excused. Each later one makes the attempt unfinished.
 

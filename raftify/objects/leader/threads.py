@@ -3,7 +3,7 @@
 Commands and reads run on threads, so that they do not block the event loop. `pipeline.py` and
 `reads.py` check the time limits, but Python cannot kill a thread. So they let `Threads` abandon the
 thread: it logs the stack, and raises `Interrupted` in the thread. Later work gets a new thread.
-Effects have other threads, which are not abandoned (`jobs/effect_runs.py`).
+Effects have other threads, which `jobs/effect_runs.py` interrupts and reports.
 
 The exception ends a loop in Python, but not a call of C code or the wait for a lock. For example, a
 command calls `time.sleep(3600)`. After its time limit of 5 s, the command fails, and its thread is

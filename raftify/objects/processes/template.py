@@ -36,7 +36,8 @@ Invariants:
 - Only that task starts templates, so callers cannot cause more starts. There is at most one.
 - The children end with their template. `Ending.is_orphan` then says that they are not the cause.
 - The channel of a child is closed when the child has ended, also if its own children still run.
-- The environment of the template lacks the variables with the cluster's secret.
+- The environment of the template lacks the variables with the cluster's secret. Only the children
+  for effects get them (`effects_main.py`).
 """
 
 from __future__ import annotations

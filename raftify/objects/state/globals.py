@@ -16,7 +16,10 @@ Ordinary modules also have globals that differ without harm, so these are not co
 - a global that the same code assigns or changes, such as a cache or a client that it creates late;
 - the inside of an object that is not plain data, such as a logger, a lock or a client. Only its
   presence counts, so a client that replaces None is a difference;
-- the globals of libraries, and those that only effects read.
+- the globals of libraries.
+
+`settings_of_effect` does the same for one effect. It also finds the program's node, and a global
+that only `main` creates.
 
 Second, each child would continue a random generator of the template at the same point. After the
 replacement of a child, ids would repeat. So each child calls the results of `find_reseeders`. A
@@ -26,9 +29,9 @@ same search as `settings_of`, because the other generators of that process belon
 
 Invariants:
 
-- The search happens at the start of the node. It sees the names in the code, and so neither
-  `getattr` with a computed name nor an `import` in a function. It does not enter the objects of
-  libraries, except for the generators of numpy.
+- The search happens at the start of the node, and for an effect also before its jobs. It sees the
+  names in the code, and so neither `getattr` with a computed name nor an `import` in a function. It
+  does not enter the objects of libraries, except for the generators of numpy and `app.state`.
 - A global is never read through a property or `__getattr__`, which could load a lazy object.
 """
 

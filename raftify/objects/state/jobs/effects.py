@@ -186,9 +186,13 @@ def effect(
     After an exception, a timeout or a failover, it runs again. So it can run several times, also at
     the same time; `context().key` is then the same.
 
-    Use `async def` for hundreds of calls at a time. Such an effect runs on the node's event loop,
-    so a blocking call in it can cause an election. Share one HTTP client between the calls,
-    because a new client blocks while it loads certificates.
+    Use `async def` for hundreds of calls at a time. Such an effect must not block. Share one HTTP
+    client between the calls, because a new client blocks while it loads certificates.
+
+    With `subprocess=True`, each effect runs in a child process, which has the globals from the
+    import of the class. So create a client or a pool in a function with `functools.cache`, and not
+    in `main` or a lifespan. Otherwise an `async` effect runs on the node's event loop, and a
+    blocking call in it can cause an election.
 
     Args:
         attempts: the maximum number of attempts, including those that a change of the leader
@@ -202,7 +206,7 @@ def effect(
             that accepts an `EffectFailure`, that command gets the failure instead.
         timeout: seconds for one attempt. A coroutine is then cancelled, as at the end of the
             leadership. A thread gets an exception, but only when it runs Python code again. It
-            counts for `concurrency` until it ends.
+            counts for `concurrency` until it ends, or until the member kills its child process.
         concurrency: the number of calls of this effect that the leader runs at a time. A thread
             that still runs on a former leader does not count.
 

@@ -39,6 +39,10 @@ def exists(pid: int) -> bool:
     return Path(f"/proc/{pid}").exists()
 
 
+def count_descriptors() -> int:
+    return len([*Path("/proc/self/fd").iterdir()])
+
+
 class Office:
     """Starts jobs on a node. Each job has a file with the processes of its runs."""
 
@@ -194,12 +198,14 @@ async def test_the_forks_for_crashing_jobs_are_delayed(
         return await fork(template, kind)
 
     monkeypatch.setattr(Template, "fork", timed_fork)
+    descriptors = count_descriptors()
     logs = await office.start(errands.repeated_async_errand, *["crash"] * 4)
     for log in logs:
         assert "SIGKILL" in await office.outcome(log)
     assert [len(runs_in(log)) for log in logs] == [2] * 4
     # The first four forks are those of the shared children, with delays that double.
     assert times[3] - times[0] >= (1 + 2 + 4) * effects._MIN_DELAY
+    await until(lambda: count_descriptors() <= descriptors)
 
 
 async def test_the_children_of_jobs_that_run_alone_are_limited(
