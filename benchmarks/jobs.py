@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from collections.abc import Awaitable, Callable
 from functools import partial
 from time import time
 
@@ -117,7 +118,7 @@ async def effects(place: str, run: Run, cluster: Cluster) -> None:
         table.record(f"{kind}, {place}", values)
 
 
-PARTS = {
+PARTS: dict[str, Callable[[Run, Cluster], Awaitable[None]]] = {
     "lateness": lateness,
     "backlog": backlog,
     "waiting": waiting,

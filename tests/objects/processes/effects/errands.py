@@ -15,7 +15,7 @@ from raftify import Client, EffectFailure, State, Table, command, context, effec
 #: Seconds for the effects that must exceed their timeout.
 SHORT = 0.3
 #: A program assigns this in its lifespan.
-GREETING = "hello"
+SETTING = "hello"
 
 
 def note_run(log: str) -> int:
@@ -91,8 +91,8 @@ def single_errand(action: str, log: str) -> str:
 
 
 @effect(attempts=1)
-def greet(_action: str, _log: str) -> str:
-    return GREETING
+def read_setting(_action: str, _log: str) -> str:
+    return SETTING
 
 
 @effect(attempts=1)

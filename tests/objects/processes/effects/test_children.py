@@ -43,7 +43,7 @@ def count_descriptors() -> int:
     return len([*Path("/proc/self/fd").iterdir()])
 
 
-class Office:
+class Agency:
     """Starts jobs on a node. Each job has a file with the processes of its runs."""
 
     def __init__(self, node: Node[Errands], directory: Path) -> None:
@@ -93,36 +93,36 @@ class Office:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def office(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Office]:
+async def agency(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Agency]:
     """At its end, the node stops while a thread hangs and a coroutine waits."""
     directory = tmp_path_factory.mktemp("errands")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAFTIFY_SECRET", generate_secret())
         node: Any = single(Errands, directory / "data")
         await node.__aenter__()
-    office = Office(node, directory)
+    agency = Agency(node, directory)
     try:
         await node.ready()
         term = node.raft.metrics().term
-        yield office
+        yield agency
         assert node.raft.metrics().term == term
-        [thread] = await office.start(errands.errand, "hang")
-        [task] = await office.start(errands.async_errand, "await once")
+        [thread] = await agency.start(errands.errand, "hang")
+        [task] = await agency.start(errands.async_errand, "await once")
         await until(lambda: runs_in(thread) and runs_in(task))
     finally:
         await node.__aexit__(None, None, None)
     assert task.with_suffix(".cancelled").exists()
-    assert not any(exists(pid) for log in office.logs for pid in runs_in(log))
+    assert not any(exists(pid) for log in agency.logs for pid in runs_in(log))
 
 
 async def test_each_effect_keeps_one_child_until_it_is_idle(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    logs = await office.start(errands.errand, "", "")
-    logs += await office.start(errands.async_errand, "")
-    assert [await office.outcome(log) for log in logs] == ["done"] * 3
-    assert await office.run(errands.errand) == "done"
-    first, second, other, later = (runs_in(log)[0] for log in office.logs[-4:])
+    logs = await agency.start(errands.errand, "", "")
+    logs += await agency.start(errands.async_errand, "")
+    assert [await agency.outcome(log) for log in logs] == ["done"] * 3
+    assert await agency.run(errands.errand) == "done"
+    first, second, other, later = (runs_in(log)[0] for log in agency.logs[-4:])
     assert first == second == later
     assert len({first, other, os.getpid()}) == 3
     monkeypatch.setattr(effects, "_IDLE_SECONDS", 0)
@@ -141,54 +141,54 @@ async def test_each_effect_keeps_one_child_until_it_is_idle(
     ids=["thread hangs", "GIL", "crash", "coroutine hangs", "coroutine blocks"],
 )
 async def test_a_bug_fails_only_its_job(
-    office: Office, caplog: pytest.LogCaptureFixture, function: Any, action: str, error: str
+    agency: Agency, caplog: pytest.LogCaptureFixture, function: Any, action: str, error: str
 ) -> None:
     """`brief_errand` has one place, which its next job needs."""
-    [log] = await office.start(function, action)
-    assert await office.run(errands.errand) == "done"
-    assert error in await office.outcome(log)
-    assert await office.run(function) == "done"
+    [log] = await agency.start(function, action)
+    assert await agency.run(errands.errand) == "done"
+    assert error in await agency.outcome(log)
+    assert await agency.run(function) == "done"
     [pid] = runs_in(log)
     await until(lambda: not exists(pid))
-    assert f"the effect {function.name} has" in office.problem(function)
+    assert f"the effect {function.name} has" in agency.problem(function)
     if "blocked" in error:
         errors = [record for record in caplog.records if record.levelno == logging.ERROR]
         assert "act" in [record.funcName for record in errors]
 
 
-async def test_the_jobs_beside_a_crash_do_not_fail_and_then_run_alone(office: Office) -> None:
-    [innocent] = await office.start(errands.errand, "hang once")
+async def test_the_jobs_beside_a_crash_do_not_fail_and_then_run_alone(agency: Agency) -> None:
+    [innocent] = await agency.start(errands.errand, "hang once")
     await until(lambda: runs_in(innocent))
-    [guilty] = await office.start(errands.errand, "crash")
-    job = await office.job_when(innocent, lambda job: job.runs_alone)
+    [guilty] = await agency.start(errands.errand, "crash")
+    job = await agency.job_when(innocent, lambda job: job.runs_alone)
     assert job.failures == 0
-    assert await office.outcome(innocent) == "done"
-    job = await office.job_when(guilty, lambda job: job.failures)
+    assert await agency.outcome(innocent) == "done"
+    job = await agency.job_when(guilty, lambda job: job.failures)
     assert job.attempts == job.failures + 1
-    await office.node.call(Errands.cancel, str(guilty))
+    await agency.node.call(Errands.cancel, str(guilty))
     assert runs_in(guilty)[0] == runs_in(innocent)[0]
     assert runs_in(guilty)[1] != runs_in(innocent)[1]
 
 
 async def test_a_single_attempt_is_not_repeated_after_the_crash_of_another_job(
-    office: Office,
+    agency: Agency,
 ) -> None:
-    [innocent] = await office.start(errands.single_errand, "hang once")
+    [innocent] = await agency.start(errands.single_errand, "hang once")
     await until(lambda: runs_in(innocent))
-    await office.start(errands.single_errand, "crash")
-    assert "Another job can be the cause" in await office.outcome(innocent)
+    await agency.start(errands.single_errand, "crash")
+    assert "Another job can be the cause" in await agency.outcome(innocent)
     assert len(runs_in(innocent)) == 1
 
 
-async def test_a_job_behind_a_blocked_event_loop_keeps_its_single_attempt(office: Office) -> None:
-    guilty, behind = await office.start(errands.brief_async_errand, "hang", "")
-    assert "needs `def`" in await office.outcome(guilty)
-    assert await office.outcome(behind) == "done"
+async def test_a_job_behind_a_blocked_event_loop_keeps_its_single_attempt(agency: Agency) -> None:
+    guilty, behind = await agency.start(errands.brief_async_errand, "hang", "")
+    assert "needs `def`" in await agency.outcome(guilty)
+    assert await agency.outcome(behind) == "done"
     assert len(runs_in(behind)) == 1
 
 
 async def test_the_forks_for_crashing_jobs_are_delayed(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fork = Template.fork
     times: list[float] = []
@@ -199,9 +199,9 @@ async def test_the_forks_for_crashing_jobs_are_delayed(
 
     monkeypatch.setattr(Template, "fork", timed_fork)
     descriptors = count_descriptors()
-    logs = await office.start(errands.repeated_async_errand, *["crash"] * 4)
+    logs = await agency.start(errands.repeated_async_errand, *["crash"] * 4)
     for log in logs:
-        assert "SIGKILL" in await office.outcome(log)
+        assert "SIGKILL" in await agency.outcome(log)
     assert [len(runs_in(log)) for log in logs] == [2] * 4
     # The first four forks are those of the shared children, with delays that double.
     assert times[3] - times[0] >= (1 + 2 + 4) * effects._MIN_DELAY
@@ -209,27 +209,27 @@ async def test_the_forks_for_crashing_jobs_are_delayed(
 
 
 async def test_the_children_of_jobs_that_run_alone_are_limited(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(effects, "_MAX_CHILDREN", 1)
-    logs = await office.start(errands.crowded_errand, "wait", "wait")
+    logs = await agency.start(errands.crowded_errand, "wait", "wait")
     await until(lambda: all(map(runs_in, logs)))
     os.kill(runs_in(logs[0])[0], signal.SIGKILL)
     for log in logs:
-        await office.job_when(log, lambda job: job.attempts == 2)
+        await agency.job_when(log, lambda job: job.attempts == 2)
     await until(lambda: sum(len(runs_in(log)) for log in logs) > 2)
-    assert await office.run(errands.crowded_errand) == "done"
+    assert await agency.run(errands.crowded_errand) == "done"
     assert sum(len(runs_in(log)) for log in logs) == 3
     for log in logs:
         log.with_suffix(".go").touch()
-    assert [await office.outcome(log) for log in logs] == ["done"] * 2
+    assert [await agency.outcome(log) for log in logs] == ["done"] * 2
 
 
-async def test_the_end_of_a_leadership_lets_a_thread_finish(office: Office) -> None:
-    [thread] = await office.start(errands.single_errand, "wait")
-    [task] = await office.start(errands.async_errand, "await once")
+async def test_the_end_of_a_leadership_lets_a_thread_finish(agency: Agency) -> None:
+    [thread] = await agency.start(errands.single_errand, "wait")
+    [task] = await agency.start(errands.async_errand, "await once")
     await until(lambda: runs_in(thread) and runs_in(task))
-    scheduler = office.scheduler
+    scheduler = agency.scheduler
     scheduler.cancel()
     await until(lambda: not exists(runs_in(task)[0]))
     assert task.with_suffix(".cancelled").exists()
@@ -238,12 +238,12 @@ async def test_the_end_of_a_leadership_lets_a_thread_finish(office: Office) -> N
     await until(lambda: not exists(runs_in(thread)[0]))
     assert thread.with_suffix(".done").exists()
     await until(lambda: not +scheduler._effects.busy)
-    scheduler.start(office.node.raft.metrics().term)
-    assert await office.outcome(task) == "done"
+    scheduler.start(agency.node.raft.metrics().term)
+    assert await agency.outcome(task) == "done"
 
 
 async def test_jobs_wait_without_an_attempt_while_no_child_can_start(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fork = Template.fork
     failures = []
@@ -254,44 +254,46 @@ async def test_jobs_wait_without_an_attempt_while_no_child_can_start(
         failures.append(kind)
         raise OSError(errno.EAGAIN, "no process")
 
-    await office.run(errands.single_errand, "crash")
+    await agency.run(errands.single_errand, "crash")
     with monkeypatch.context() as patch:
         patch.setattr(Template, "fork", failing_fork)
-        [log] = await office.start(errands.single_errand, "")
-        await office.job_when(log, lambda job: "no process" in job.error)
-        revision = office.node.raft.state_machine().head.revision
+        [log] = await agency.start(errands.single_errand, "")
+        await agency.job_when(log, lambda job: "no process" in job.error)
+        revision = agency.node.raft.state_machine().head.revision
         await until(lambda: len(failures) > 3)
-        job = await office.job_when(log, lambda _: True)
+        job = await agency.job_when(log, lambda _: True)
         assert (job.state, job.attempts) == (JobState.DELAYED, 0)
-        assert office.node.raft.state_machine().head.revision == revision
-        assert "effects wait" in str(office.node.raft.state_machine().problems)
-    assert await office.outcome(log) == "done"
-    assert "effects wait" not in str(office.node.raft.state_machine().problems)
+        assert agency.node.raft.state_machine().head.revision == revision
+        assert "effects wait" in str(agency.node.raft.state_machine().problems)
+    assert await agency.outcome(log) == "done"
+    assert "effects wait" not in str(agency.node.raft.state_machine().problems)
 
 
-async def test_an_effect_can_use_a_client_with_the_secret(office: Office) -> None:
-    outcome = await office.run(errands.call_the_cluster, office.node.monitor.address)
+async def test_an_effect_can_use_a_client_with_the_secret(agency: Agency) -> None:
+    outcome = await agency.run(errands.call_the_cluster, agency.node.monitor.address)
     assert outcome == "secret in a command: False"
 
 
 async def test_a_global_that_the_program_assigns_after_the_start_fails_the_attempt(
-    office: Office, monkeypatch: pytest.MonkeyPatch
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(effects, "_CODE_SECONDS", 0)
     monkeypatch.setattr(effects, "_CODE_SHARE", float("inf"))
-    assert await office.run(errands.greet) == "hello"
+    assert await agency.run(errands.read_setting) == "hello"
     with monkeypatch.context() as patch:
-        patch.setattr(errands, "GREETING", "good morning")
-        assert "errands.GREETING, which the running program" in await office.run(errands.greet)
-    assert await office.run(errands.greet) == "hello"
+        patch.setattr(errands, "SETTING", "good morning")
+        assert "errands.SETTING, which the running program" in await agency.run(
+            errands.read_setting
+        )
+    assert await agency.run(errands.read_setting) == "hello"
 
 
 @pytest.mark.long
-async def test_the_end_of_the_template_is_no_failure_of_a_job(office: Office) -> None:
-    [log] = await office.start(errands.errand, "hang once")
+async def test_the_end_of_the_template_is_no_failure_of_a_job(agency: Agency) -> None:
+    [log] = await agency.start(errands.errand, "hang once")
     await until(lambda: runs_in(log))
     status = Path(f"/proc/{runs_in(log)[0]}/stat").read_text()  # noqa: ASYNC240 - no disk
     os.kill(int(status.rpartition(")")[2].split()[1]), signal.SIGKILL)
-    job = await office.job_when(log, lambda job: job.error)
+    job = await agency.job_when(log, lambda job: job.error)
     assert (job.failures, job.runs_alone) == (0, False)
-    assert await office.outcome(log) == "done"
+    assert await agency.outcome(log) == "done"
