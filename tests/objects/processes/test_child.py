@@ -6,6 +6,7 @@ import asyncio
 import os
 import resource
 import signal
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -14,8 +15,10 @@ import pytest
 import pytest_asyncio
 
 from raftify import CommandFailed, Node
+from raftify.errors import CodeUnavailable
 from raftify.objects.jobs.attempts import MAX_UNFINISHED
 from raftify.objects.processes.channel import Channel
+from raftify.objects.processes.commands import ChildRunner
 from raftify.objects.processes.template import ChildKind, Template
 from raftify.objects.store.jobs import JobState
 from raftify.objects.store.lmdb_file import LmdbRecords
@@ -206,3 +209,64 @@ async def test_a_child_without_descriptors_is_reported_and_continues_later(
 async def test_a_breakpoint_names_the_way_to_debug(node: Node[Hazards]) -> None:
     with pytest.raises(CommandFailed, match="on a Node without `subprocess=True`"):
         await node.call(Hazards.debug)
+
+
+async def test_a_new_child_waits_for_the_entries_of_the_last_one(
+    node: Node[Hazards], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An entry on an older state would look like a member whose records differ."""
+    replica, count = node.raft.state_machine(), await node.call(Hazards.add)
+    child, _, _ = await node.call(Hazards.process)
+    is_applying, may_apply = threading.Event(), threading.Event()
+    apply, run = replica.apply, ChildRunner.run
+    rejected = list[bytes]()
+    jobs = list[asyncio.Future[Any]]()
+
+    def slow_apply(data: bytes) -> bytes:
+        is_applying.set()
+        may_apply.wait(30)
+        rejected.append(data)
+        result = apply(data)
+        rejected.pop()
+        return result
+
+    def record(runner: ChildRunner, job: Any) -> asyncio.Future[Any]:
+        jobs.append(run(runner, job))
+        return jobs[-1]
+
+    monkeypatch.setattr(replica, "apply", slow_apply)
+    first = asyncio.ensure_future(node.call(Hazards.add))
+    await until(is_applying.is_set, 10)
+    assert node._service is not None
+    runner = node._service._runner
+    assert isinstance(runner, ChildRunner)
+    os.kill(child, signal.SIGKILL)
+    await until(lambda: runner._child is not None and runner._child.pid != child, 10)
+    monkeypatch.setattr(ChildRunner, "run", record)
+    second = asyncio.ensure_future(node.call(Hazards.add))
+    await until(lambda: any(job.done() for job in jobs), 10)
+    may_apply.set()
+    assert (await first, await second, rejected) == (count + 1, count + 2, [])
+
+
+async def test_calls_without_a_template_cause_no_further_starts(
+    node: Node[Hazards], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    replica, times = node.raft.state_machine(), list[float]()
+    _, template, _ = await node.call(Hazards.process)
+
+    async def fail(_: Template) -> None:
+        times.append(asyncio.get_running_loop().time())
+        raise OSError("no memory")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("raftify.objects.processes.template.WAIT_SECONDS", 0)
+        patch.setattr(Template, "_start_process", fail)
+        os.kill(template, signal.SIGKILL)
+        await until(lambda: "no memory" in str(replica.problems), 30)
+        while len(times) < 2:
+            with pytest.raises(CodeUnavailable, match="no memory"):
+                await node.call(Hazards.add)
+    assert times[1] - times[0] >= 0.24
+    await until(lambda: replica.can_lead, 60)
+    await node.call(Hazards.add)
