@@ -30,6 +30,7 @@ from typing import Final, NamedTuple
 
 from raftify.errors import RaftifyError
 from raftify.objects.jobs.idempotency import split_key
+from raftify.objects.jobs.steps import RunTimer, decode_step
 from raftify.objects.leader.executor import Request
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import WARNING_SECONDS, Replica
@@ -57,9 +58,12 @@ class _Failure(NamedTuple):
 
 
 def session_and_command(request: Request) -> tuple[int, str]:
-    """Return the session id and the command name of a caller's request, or (0, "")."""
+    """Return the session id, which is 0 for a timer, and the name of the command, or (0, "")."""
     with suppress(RaftifyError):
-        if not request.is_step and (parts := Session.split(request.data)) is not None:
+        if request.is_step:
+            step = decode_step(request.data)
+            return 0, step.command if isinstance(step, RunTimer) else ""
+        if (parts := Session.split(request.data)) is not None:
             return parts[0], split_call(split_key(parts[3])[1])[0]
     return 0, ""
 
@@ -95,7 +99,7 @@ class CommandPauses:
     def count(self, requests: list[Request], seconds: float) -> None:
         """Start a pause if one of `requests` has caused the loss of an execution of `seconds`."""
         counted = {*map(id, self._counted)}
-        self._counted = [request for request in requests if request.failure]
+        self._counted = [request for request in requests if request.failure and not request.is_step]
         for request in self._counted:
             session, name = session_and_command(request)
             if id(request) not in counted and name in self._definition.commands:

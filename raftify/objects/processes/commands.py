@@ -50,9 +50,10 @@ from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable, StorageCorrupted, StorageError
 from raftify.errors.failures import with_place
 from raftify.objects.leader.executor import IDLE, Batch, Executor, ExecutorJob, Request
+from raftify.objects.leader.pauses import session_and_command
 from raftify.objects.leader.threads import Threads
 from raftify.objects.processes.channel import frame, is_readable, receive
-from raftify.objects.processes.template import WAIT_SECONDS, Child, ChildKind, Template
+from raftify.objects.processes.template import WAIT_SECONDS, Child, ChildKind, Ending, Template
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.directory import open_readers
 from raftify.objects.store.lmdb_file import LmdbRecords
@@ -106,11 +107,12 @@ class ChildRunner:
         self,
         template: Template,
         logger: logging.Logger,
-        _definition: Definition,
+        definition: Definition,
         replica: Replica,
         threads: Threads,
     ) -> None:
         self._template = template
+        self._definition = definition
         self._logger = logger
         self._replica = replica
         #: The error for jobs, after forks have failed for `WAIT_SECONDS`.
@@ -242,17 +244,8 @@ class ChildRunner:
         job = self._job
         ending = await child.end()
         if is_lost:
-            cause = ending.cause
-            place = ending.log("the commands")
-            position = child.position
-            requests = [] if job is None or ending.is_orphan else job.job.requests
-            if 0 <= position < len(requests) and not requests[position].failure:
-                failure = (
-                    f"the process of this command has ended with {cause}, so the command had no "
-                    "effect. See the leader's log"
-                )
-                requests[position].failure = with_place(failure, place)
-                self._delay = 0.0
+            if not ending.is_orphan:  # otherwise the template has logged its end
+                self._blame([] if job is None else job.job.requests, child.position, ending)
             if job is self._job:
                 self._cancel_job()
         elif self._abandoned is not None:
@@ -261,6 +254,21 @@ class ChildRunner:
             request.failure = with_place(request.failure, ending.log(problem, timeout=problem))
         with suppress(StorageError):  # the store is closed, or is being replaced
             self._replica.clear_dead_readers()
+
+    def _blame(self, requests: list[Request], position: int, ending: Ending) -> None:
+        """Log the end of a child, and let its running request fail."""
+        if not 0 <= position < len(requests) or requests[position].failure:
+            ending.log("the commands")
+            return
+        request = requests[position]
+        method = self._definition.commands.get(session_and_command(request)[1])
+        label = "a command" if method is None else method.label
+        failure = (
+            f"the process of {label} has ended with {ending.cause}, so the command had no effect. "
+            "See the leader's log"
+        )
+        request.failure = with_place(failure, ending.log(label))
+        self._delay = 0.0
 
 
 # -- in the child ---------------------------------------------------------------------------

@@ -381,9 +381,9 @@ class _Children:
         with suppress(OSError):
             # If other programs exhaust the memory, the kernel kills the highest score first.
             Path("/proc/self/oom_score_adj").write_text("900" if is_for_commands else "1000")
-        if is_for_commands:
+        if is_for_commands or kind is ChildKind.QUERIES:
             self._guard.limit_allocations()
-        else:
+        if not is_for_commands:
             with suppress(OSError):  # a sandbox can forbid it
                 os.nice(_NICENESS)
 
