@@ -85,7 +85,9 @@ async def test_each_call_has_one_right_result_and_nothing_is_left(tmp_path: Path
         await eventually(lambda: all(len(descendants(pid)) == 2 for pid in members))
         descriptors = max(map(private_descriptors, members))
 
-        for count, event in enumerate((rebuild_store, change_leader, kill_template), 1):
+        # A leader that has just handed over its role would not do that again at once.
+        for count, event in enumerate((kill_template, change_leader, rebuild_store), 1):
+            await eventually(lambda: all(len(descendants(pid)) >= 2 for pid in members))
             leader = await cluster.leader()
             (directory := tmp_path / event.__name__).mkdir()
             effect, query, command = (Harm(str(directory / kind)) for kind in KINDS)
