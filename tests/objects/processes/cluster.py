@@ -99,6 +99,8 @@ class ThreeProcesses(Generic[L]):
                 assert self.processes[i].returncode is None
                 with suppress(PeerUnreachable):  # it has no data yet, or rebuilds its records
                     pid, applied = await read_one_member(self._kind, address, Ledger.position)
+                    if self._runner == "child":
+                        pid = parent_of(parent_of(pid))
                     assert pid == self.processes[i].pid
                     if applied >= revision:
                         return await read_one_member(self._kind, address, query)
