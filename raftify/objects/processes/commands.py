@@ -1,10 +1,10 @@
 """ChildRunner: runs the executor in a child process, which a signal can end at any moment.
 
 On a thread, a command that hangs in C code cannot be stopped, and a crash ends the member. With
-`subprocess=True`, the commands therefore run in a child process (decision 38). Reads and effects
-still run in the member. The runner sends each `ExecutorJob`, a list of requests, over a socket, and
-receives its `Batch`: the results and their log entry. From a large job, it sends only the first
-requests. The child reads the member's LMDB file directly, and closes it after two idle seconds.
+`subprocess=True`, the commands therefore run in a child process (decision 38). The runner sends
+each `ExecutorJob`, a list of requests, over a socket, and receives its `Batch`: the results and
+their log entry. From a large job, it sends only the first requests. The child reads the member's
+LMDB file directly, and closes it after two idle seconds.
 
 A task keeps one child ready, also on a follower. When the child has ended, the task asks the
 template for a new one. The template is a process that has imported the user's class
