@@ -13,6 +13,7 @@ from raftify.errors import (
     OutcomeUnknown,
     PeerUnreachable,
     ProposalTooLarge,
+    QueryFailed,
     QuotaExceeded,
     RaftifyError,
     Rejected,
@@ -30,6 +31,8 @@ _STATUS: Final[tuple[tuple[type[RaftifyError], HTTPStatus], ...]] = (
     (ConfChangeRejected, HTTPStatus.CONFLICT),
     (JoinRejected, HTTPStatus.CONFLICT),
     (TransferRejected, HTTPStatus.CONFLICT),
+    # A retry would fail again.
+    (QueryFailed, HTTPStatus.INTERNAL_SERVER_ERROR),
     # The request may have taken effect, or may still do so.
     (OutcomeUnknown, HTTPStatus.GATEWAY_TIMEOUT),
     # The request had no effect. The client can retry.

@@ -23,7 +23,9 @@ def test_the_status_shows_whether_the_request_had_an_effect(kind: type[RaftifyEr
     """Only errors with an unknown outcome have the status 504."""
     status = http_status(kind("message"))
     assert (status is HTTPStatus.GATEWAY_TIMEOUT) == issubclass(kind, OutcomeUnknown)
-    if issubclass(kind, Rejected):
+    if issubclass(kind, errors.QueryFailed):
+        assert status is HTTPStatus.INTERNAL_SERVER_ERROR
+    elif issubclass(kind, Rejected):
         assert status in {
             HTTPStatus.SERVICE_UNAVAILABLE,
             HTTPStatus.CONFLICT,
