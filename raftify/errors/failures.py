@@ -33,6 +33,7 @@ from dataclasses import dataclass
 from pathlib import PurePath
 from typing import Final, NamedTuple
 
+from raftify.errors import RaftifyError
 from raftify.errors.text import short_line
 from raftify.errors.tracebacks import (
     Frame,
@@ -188,3 +189,9 @@ def _format_place(frame: Frame | None) -> str:
 def with_place(text: str, place: str) -> str:
     """Return the message of an error for a caller or a job, with `place` unless it is empty."""
     return f"{short_line(text, _TEXT_BYTES)} (at {place})" if place else text
+
+
+def add_place(error: RaftifyError, place: str) -> RaftifyError:
+    """Add `place` to the message of `error`, and return `error`."""
+    error.args = (with_place(str(error), place),)
+    return error

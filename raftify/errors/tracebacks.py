@@ -41,6 +41,8 @@ _MAX_NOTES: Final = 8
 _MAX_CHARACTERS: Final = 4000
 _RAFTIFY: Final = f"{Path(__file__).parent.parent}{os.sep}"
 _STANDARD_LIBRARY: Final = (f"{sysconfig.get_path('stdlib')}{os.sep}", "<frozen ")
+#: The outermost frame of `python -c`.
+_START_OF_CHILD: Final = ("<string>", 1, "<module>")
 #: Finds the top-level package in the path of an installed file.
 _INSTALLED: Final = re.compile(r"[/\\](?:site|dist)-packages[/\\]([^/\\]+)")
 #: A frame in the output of `faulthandler`, or with the second comma, of the module `traceback`.
@@ -103,12 +105,22 @@ def user_frame(stack: list[Frame]) -> Frame | None:
     The program itself can be installed among the libraries. If all frames are, the program is the
     package of the outermost one.
     """
-    candidates = [frame for frame in stack if not _is_framework(frame)]
+    candidates = [frame for frame in _after_start(stack) if not _is_framework(frame)]
     # Generated code, such as the constructor of a dataclass, has a file name like "<string>".
     candidates = [frame for frame in candidates if not frame.file.startswith("<")] or candidates
     packages = [_package_of(frame) for frame in candidates]
     own = "" if "" in packages else next(iter(packages), "")
     return next((frame for frame in reversed(candidates) if _package_of(frame) == own), None)
+
+
+def _after_start(stack: list[Frame]) -> list[Frame]:
+    """Drop the calls with which a thread or a child process begins, up to the first of raftify.
+
+    They are not the user's code, although Sentry and debuggers add their frames there.
+    """
+    if stack and (stack[0].function == "_bootstrap" or stack[0][:3] == _START_OF_CHILD):
+        return [*dropwhile(lambda frame: not frame.file.startswith(_RAFTIFY), stack)] or stack
+    return stack
 
 
 def _package_of(frame: Frame) -> str:
@@ -126,7 +138,7 @@ def _is_framework(frame: Frame) -> bool:
 
 def from_user_code(stack: list[Frame]) -> list[Frame]:
     """Return `stack` without the outer calls that lead to the user's code, if it has such code."""
-    return [*dropwhile(_is_framework, stack)] or stack
+    return [*dropwhile(_is_framework, _after_start(stack))] or stack
 
 
 def _shorten(stack: list[Frame]) -> list[Frame]:

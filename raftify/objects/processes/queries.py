@@ -58,6 +58,7 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
 )
+from raftify.errors.failures import add_place
 from raftify.errors.responses import response_too_large
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.leader.shapes import ShapeView
@@ -430,15 +431,16 @@ class _ChildReadRunner:
         position = child.position
         if verdict is not None:
             read, error, problem = verdict
-            ending.log(read.label, timeout=problem)
-            self._blame(group, read, error, problem)
+            place = ending.log(read.label, timeout=problem)
+            self._blame(group, read, add_place(error, place), problem)
         elif ending.is_orphan:
             self._return_unanswered(group, IDLE)
         elif self._answered <= position < len(self._sent):
             read = self._sent[position]
-            ending.log(read.label)
+            place = ending.log(read.label)
             problem = f"the process of {read.label} has ended with {ending.cause}"
-            self._blame(group, read, QueryFailed(f"{problem}: see the member's log"), problem)
+            error = QueryFailed(f"{problem}: see the member's log")
+            self._blame(group, read, add_place(error, place), problem)
         elif self._has_replied:
             self._return_unanswered(group, IDLE)
         else:  # a repetition would fork one child after the other

@@ -25,8 +25,10 @@ LOGGER = logging.getLogger("buggy")
 
 def configure(dsn: str) -> None:
     import sentry_sdk  # noqa: PLC0415 - only the script needs it
+    from sentry_sdk.integrations.logging import LoggingIntegration  # noqa: PLC0415
 
-    sentry_sdk.init(dsn)
+    # This is the default of version 2. Version 3 sends no log records unless it is asked to.
+    sentry_sdk.init(dsn, integrations=[LoggingIntegration(event_level=logging.ERROR)])
     handler = logging.StreamHandler(sys.stdout)
     handler.setFormatter(logging.Formatter("record: %(message)s"))
     LOGGER.addHandler(handler)

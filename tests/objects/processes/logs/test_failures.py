@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import sys
+import threading
 import traceback
 from collections.abc import Callable
 from types import SimpleNamespace
@@ -128,6 +129,16 @@ def test_the_place_is_in_the_program_and_not_in_a_library() -> None:
         outer = Frame(f"{directory}/shop.py", 1, "buy")
         inner = Frame(f"{directory}/prices.py", 2, "total")
         assert user_frame([standard, outer, inner, generated, library, standard]) == inner
+
+
+def test_the_start_of_a_thread_or_a_child_is_not_the_users_code() -> None:
+    ours = Frame(failures.__file__, 1, "run")
+    installed = Frame("/env/site-packages/shop/shop.py", 1, "buy")
+    sentry = Frame("/env/site-packages/sentry_sdk/threading.py", 1, "run")
+    thread = [Frame(threading.__file__, 1, "_bootstrap"), sentry]
+    for start in (thread, [Frame("<string>", 1, "<module>")]):
+        assert user_frame([*start, ours]) is None
+        assert user_frame([*start, ours, installed]) == installed
 
 
 def test_the_stack_of_a_crash_is_that_of_the_users_thread() -> None:

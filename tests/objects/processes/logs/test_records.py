@@ -95,7 +95,7 @@ async def test_a_crash_has_one_record(node: Any, caplog: Caplog) -> None:
             await node.call(Buggy.crash)
         assert place(Buggy.crash, "string_at") in str(raised.value)
     (record,) = [each for each in await records_so_far(node, caplog) if each.levelname == "ERROR"]
-    assert "SIGSEGV" in record.getMessage()
+    assert record.getMessage() == "the process of Buggy.crash has ended with the signal SIGSEGV"
     assert "ctypes.string_at(0)" in str(record.exc_text)
 
 

@@ -1,7 +1,8 @@
-"""The real `sentry-sdk` with its default settings. It patches its process, so a program runs it."""
+"""The real `sentry-sdk` gets the records. It patches its process, so another program runs it."""
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,6 @@ from tests.objects.processes.logs import buggy
 from tests.objects.processes.logs.buggy import Buggy
 from tests.support.ports import free_address
 from tests.support.programs import program
-from tests.support.simulation import until
 from tests.support.states import line_of
 
 pytestmark = pytest.mark.real
@@ -43,10 +43,13 @@ async def test_each_bug_is_one_event_with_its_source(
     tmp_path: Path, mode: str, variable: str
 ) -> None:
     events: list[dict[str, Any]] = []
+    is_complete = asyncio.Event()
 
     async def receive(request: web.Request) -> web.Response:
         items = map(json.loads, (await request.read()).splitlines())
         events.extend(item for item in items if "exception" in item)
+        if len(events) >= len(EXPECTED):
+            is_complete.set()
         return web.Response()
 
     application = web.Application()
@@ -55,7 +58,7 @@ async def test_each_bug_is_one_event_with_its_source(
     async with TestServer(application) as server:
         environment = {variable: f"http://key@127.0.0.1:{server.port}/1"}
         async with program(*arguments, **environment) as process:
-            await until(lambda: len(events) >= len(EXPECTED), 60)
+            await asyncio.wait_for(is_complete.wait(), 30)
             output = (await process.communicate(b"\n"))[0].decode()
     assert process.returncode == 0, output
 
