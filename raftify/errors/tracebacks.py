@@ -9,6 +9,9 @@ For example, a child raises `shop.SoldOut("tea")` at line 12 of `shop.py`. The m
 class with the module "shop" and the name "SoldOut", whose base is the closest built-in class. The
 traceback has an empty frame with that file and line, so a handler finds the source.
 
+The library tblib also rebuilds tracebacks. But it transfers exceptions with `pickle`, so only
+`build_traceback` could use it.
+
 Invariants:
 
 - `rebuild` imports nothing, and calls only built-in classes.
@@ -87,11 +90,8 @@ def parse_stack(text: str) -> list[Frame]:
             Frame(_unescape(file), int(line), _unescape(function))
             for file, line, function in _FRAME_LINE.findall(block)
         ]
-        if "most recent call last" not in block:
-            frames.reverse()
-        # The main thread of a child begins in `python -c`, which is not the user's code.
-        if frames := [*dropwhile(lambda frame: frame.file == "<string>", frames)]:
-            stacks.append(frames)
+        if frames:
+            stacks.append(frames if "most recent call last" in block else frames[::-1])
     return next(filter(user_frame, stacks), stacks[0] if stacks else [])
 
 

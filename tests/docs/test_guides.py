@@ -31,6 +31,7 @@ TESTED_ELSEWHERE = {
     "linearizability.md",
     "chaos.md",
     "blocking.md",
+    "bugs.md",  # Sentry and OpenTelemetry would change the process of the tests
     "storage.md",
     "testing.md",
 }

@@ -55,6 +55,7 @@ async def test_each_place_has_one_record(node: Any, caplog: Caplog) -> None:
         with pytest.raises(CommandFailed) as raised:
             await node.call(Buggy.buy, item)
         assert f"Buggy.buy raised KeyError: '{item}' {place(Buggy.buy, text)}" in str(raised.value)
+        assert "/" not in str(raised.value)
     with pytest.raises(SoldOutError):
         await node.call(Buggy.buy, "declared")
     with pytest.raises(CommandFailed):
