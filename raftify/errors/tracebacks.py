@@ -241,7 +241,8 @@ class ErrorCopy:
         error: BaseException
         if self.members:
             group = BaseExceptionGroup(self.text, [member.rebuild() for member in self.members])
-            error = _stand_in(self.module, self.name, type(group))(self.text, group.exceptions)
+            kind: type = type(group)
+            error = _stand_in(self.module, self.name, kind)(self.text, group.exceptions)
             return error
         base: Any = vars(builtins).get(self.base)
         is_exception = isinstance(base, type) and issubclass(base, BaseException)

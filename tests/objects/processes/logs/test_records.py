@@ -42,7 +42,9 @@ async def records_so_far(node: Any, caplog: Caplog) -> list[logging.LogRecord]:
     """Return the records of all earlier commands. Those of a child arrive in their order."""
     await node.call(Buggy.log, logging.CRITICAL, "end")
     await until(lambda: "order end" in caplog.messages, 10)
-    return [record for record in caplog.records if record.getMessage() != "order end"]
+    # On a busy machine, the node has its own warnings.
+    records = [r for r in caplog.records if r.name != "raftify" or r.levelno >= logging.ERROR]
+    return [record for record in records if record.getMessage() != "order end"]
 
 
 def place(function: Any, text: str) -> str:
@@ -84,7 +86,7 @@ async def test_a_hang_has_one_record(node: Any, caplog: Caplog, method: Any) -> 
         with pytest.raises((CommandFailed, QueryFailed)) as raised:
             await (node.call if method is Buggy.loop else node.read)(method)
         assert place(method, "while") in str(raised.value)
-    (record,) = [each for each in await records_so_far(node, caplog) if each.levelname == "ERROR"]
+    (record,) = await records_so_far(node, caplog)
     assert record.getMessage() == f"Buggy.{method.__name__} has exceeded its time limit of 0.1 s"
     assert "while True: pass" in str(record.exc_text)
 
@@ -95,12 +97,12 @@ async def test_a_crash_has_one_record(node: Any, caplog: Caplog) -> None:
         with pytest.raises(CommandFailed, match="SIGSEGV") as raised:
             await node.call(Buggy.crash)
         assert place(Buggy.crash, "string_at") in str(raised.value)
-    (record,) = [each for each in await records_so_far(node, caplog) if each.levelname == "ERROR"]
+    (record,) = await records_so_far(node, caplog)
     assert record.getMessage() == "the process of Buggy.crash has ended with the signal SIGSEGV"
     assert "ctypes.string_at(0)" in str(record.exc_text)
 
 
-async def test_the_error_of_a_job_names_its_line(node: Any) -> None:
+async def test_the_error_of_a_job_names_its_line(node: Any, caplog: Caplog) -> None:
     def error_of(name: str) -> str:
         job = stored_job(node.raft.state_machine(), name)
         return job.error if job else ""
@@ -111,6 +113,7 @@ async def test_the_error_of_a_job_names_its_line(node: Any) -> None:
     assert error_of("charge") == f"ConnectionError: 4 {place(buggy.charge, 'raise')}"
     assert place(buggy.wait_for_provider, "await") in error_of("wait")
     await node.call(Buggy.cancel_timer)
+    await until(lambda: sum(bool(record.exc_info) for record in caplog.records) == 3, 10)
 
 
 async def test_a_record_keeps_its_fields(node: Any, caplog: Caplog) -> None:
@@ -180,7 +183,7 @@ async def test_a_flood_waits_for_a_handler_that_blocks(node: Any) -> None:
             await node.call(Buggy.flood)
         assert await node.call(Buggy.add)
         may_continue.set()
-        await until(lambda: not all(thread.is_alive() for thread in before), 10)
+        await until(lambda: bool(sizes) and not all(thread.is_alive() for thread in before), 10)
     finally:
         may_continue.set()
         LOGGER.removeFilter(block)
