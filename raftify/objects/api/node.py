@@ -182,7 +182,7 @@ class Node(Member[S]):
                 template = Template(self._code, replica)
                 await template.start()
                 environment = MemberEnvironment(
-                    create_runner=partial(ChildRunner, template, logger),
+                    create_runner=partial(ChildRunner, template),
                     create_query_runners=partial(QueryChildren, template),
                     create_effects=partial(ChildEffects, template),
                 )

@@ -34,7 +34,6 @@ from __future__ import annotations
 import asyncio
 import copy
 import gc
-import logging
 import socket
 import time
 from bisect import bisect
@@ -106,14 +105,12 @@ class ChildRunner:
     def __init__(
         self,
         template: Template,
-        logger: logging.Logger,
         definition: Definition,
         replica: Replica,
         threads: Threads,
     ) -> None:
         self._template = template
         self._definition = definition
-        self._logger = logger
         self._replica = replica
         #: The error for jobs, after forks have failed for `WAIT_SECONDS`.
         self._fork_error: CodeUnavailable | None = None
