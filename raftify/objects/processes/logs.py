@@ -55,6 +55,8 @@ _CPU_SHARE: Final = 0.25
 _BURST_SECONDS: Final = 0.5
 #: Seconds for which the stop of the member waits for the last records.
 _STOP_TIMEOUT: Final = 1.0
+#: The share for the spans. It is larger, because it limits the rate of the calls in sampled traces.
+SPAN_CPU_SHARE: Final = 0.6
 _MAX_MESSAGE_BYTES: Final = 4 << 20
 #: The limits for a text in a record, and for the items and the nesting of a field from `extra`.
 _MAX_CHARACTERS: Final = 100_000
@@ -123,11 +125,16 @@ def _loggers() -> dict[str, logging.Logger]:
 
 
 class ChildLogs:
-    """Receives the records, or the spans, of the children of one member."""
+    """Receives the records, or the spans, of the children of one member.
 
-    def __init__(self) -> None:
+    Args:
+        cpu_share: the share of one core for the messages of all children.
+    """
+
+    def __init__(self, cpu_share: float = _CPU_SHARE) -> None:
+        self._cpu_share = cpu_share
         self._threads: dict[threading.Thread, socket.socket] = {}
-        #: The time of the monotonic clock at which the work so far is within `_CPU_SHARE`.
+        #: The time of the monotonic clock at which the work so far is within the share.
         self._paid_at = 0.0
         self._lock = threading.Lock()
 
@@ -183,8 +190,8 @@ class ChildLogs:
         """Count the work for one message, and sleep if the threads have exceeded their share."""
         now = time.monotonic()
         with self._lock:
-            self._paid_at = max(self._paid_at, now) + cpu_seconds / _CPU_SHARE
-            seconds = self._paid_at - now - _BURST_SECONDS / _CPU_SHARE
+            self._paid_at = max(self._paid_at, now) + cpu_seconds / self._cpu_share
+            seconds = self._paid_at - now - _BURST_SECONDS / self._cpu_share
         if seconds > 0:
             time.sleep(seconds)
 

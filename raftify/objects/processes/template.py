@@ -68,7 +68,7 @@ from raftify.errors.tracebacks import parse_stack
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.code import ClassCode, EffectCode, code_of_effect
-from raftify.objects.processes.logs import ChildLogs
+from raftify.objects.processes.logs import SPAN_CPU_SHARE, ChildLogs
 from raftify.objects.processes.memory import memory_limit
 from raftify.objects.state.globals import settings_of
 from raftify.objects.state.jobs.effects import EFFECTS
@@ -259,7 +259,7 @@ class Template:
         )
         self._logs = ChildLogs()
         #: A child waits at the start of a span, so spans must not wait behind a slow log handler.
-        self._spans = ChildLogs()
+        self._spans = ChildLogs(SPAN_CPU_SHARE)
         self._process: subprocess.Popen[bytes] | None = None
         #: The socket to the template. The single bytes and the descriptors are sent on it directly.
         self._socket: socket.socket | None = None
