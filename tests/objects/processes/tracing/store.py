@@ -9,6 +9,7 @@ import time
 import urllib.request
 from datetime import timedelta
 
+import grpc
 from opentelemetry import trace
 
 from raftify import State, command, context, effect, query
@@ -18,12 +19,17 @@ if os.environ.get("PROVIDER_AT_IMPORT"):
 
     set_provider()
 
+EXPORT = "/opentelemetry.proto.collector.trace.v1.TraceService/Export"
 tracer = trace.get_tracer("store")
 logger = logging.getLogger("store")
 
 
 @effect
 def fetch_receipt(url: str) -> str:
+    # gRPC must work in a child, also if the import has created an exporter.
+    collector = os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"].removeprefix("http://")
+    with grpc.insecure_channel(collector) as channel:
+        channel.unary_unary(EXPORT)(b"", timeout=20)
     with urllib.request.urlopen(url) as response:
         return str(response.read().decode())
 
