@@ -8,7 +8,6 @@ import sys
 
 import pytest
 
-from raftify.raft.transport.connection.channel import check_process
 from tests.support.forked_python import PYTHON
 
 
@@ -16,7 +15,6 @@ from tests.support.forked_python import PYTHON
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can adopt the program")
 @pytest.mark.parametrize(("name", "is_forked"), [("OTHER", True), ("PYTHONHASHSEED", False)])
 def test_only_settings_of_the_interpreter_prevent_the_fork(name: str, is_forked: bool) -> None:
-    check_process()  # the first use of gRPC changes the environment
     code = f"import os, sys; print('raftify' in sys.modules, os.environ[{name!r}]); sys.exit(3)"
     environment = {**os.environ, name: "4711"}
     done = subprocess.run([*PYTHON, "-c", code], env=environment, capture_output=True, check=False)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -70,6 +71,11 @@ async def program(*arguments: str, **options: Any) -> AsyncIterator[Process]:
         await end(process)
 
 
+def without_fork_notices(output: str) -> str:
+    """Remove the lines that gRPC prints if a process forks while it has connections."""
+    return re.sub(r"(?m)^.*(skipping fork\(\) handlers|before absl::InitializeLog).*\n", "", output)
+
+
 def output_of(directory: Path, *parts: str) -> list[str]:
     """Run a program in a new interpreter. It must exit without an error or a warning."""
     source = "".join(map(dedent, parts)).replace("127.0.0.1:7171", free_address())
@@ -77,7 +83,8 @@ def output_of(directory: Path, *parts: str) -> list[str]:
         [sys.executable, "-u", "-Wignore:This process", "-c", source], cwd=directory, timeout=50,
         env=subprocess_environment(), capture_output=True, text=True, check=False,
     )  # fmt: skip
-    assert (done.returncode, done.stderr) == (0, ""), f"exit {done.returncode}: {done.stderr}"
+    errors = without_fork_notices(done.stderr)
+    assert (done.returncode, errors) == (0, ""), f"exit {done.returncode}: {done.stderr}"
     return done.stdout.splitlines()
 
 

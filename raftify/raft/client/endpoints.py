@@ -63,7 +63,6 @@ from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import group_addresses
 from raftify.raft.config import Config
 from raftify.raft.peers import Address, ClusterView, Membership, program_mismatch
-from raftify.raft.transport.connection.channel import fork_hint
 from raftify.raft.transport.interface import Handshake, RemoteNode
 
 #: The shortest timeout of a question in a search, in seconds. The timeout is longer if a caller
@@ -328,7 +327,7 @@ class EndpointTracker:
     def _text_since(self, address: str, since: float) -> str:
         answer = self._answers.get(address)
         is_known = answer and (answer.when >= since or self._has_failed_since(address, since))
-        return answer.text if answer and is_known else _NO_ANSWER + fork_hint()
+        return answer.text if answer and is_known else _NO_ANSWER
 
     def _has_failed_since(self, address: str, since: float) -> bool:
         """Return True if the last answer is an error, from at most a moment before `since`."""

@@ -14,6 +14,7 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 
 from raftify import RaftServiceClient, create_client
@@ -105,10 +106,12 @@ async def _use_node(directory: Path) -> None:
         fork(lambda: asyncio.run(report(calls)))
         say("parent", await raft.propose(b"e"))
 
-        # With `user`, Python forks before it executes the program.
+        # With `user`, Python forks before it executes the program. Closing the descriptors there
+        # would end one child in a thousand (grpc/grpc#43055).
+        run = partial(subprocess.run, ["true"], user=os.getuid(), close_fds=False)
         codes: Counter[int] = Counter()
         for _ in range(100):
-            done = await asyncio.to_thread(subprocess.run, ["true"], user=os.getuid(), check=False)
+            done = await asyncio.to_thread(run)
             codes[done.returncode] += 1
             await raft.propose(b"e")
         say("subprocess", dict(codes))

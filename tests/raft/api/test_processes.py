@@ -12,7 +12,7 @@ import pytest
 
 from raftify.errors import ConfigError
 from tests.support.local_cluster import LocalCluster, LocalNode
-from tests.support.programs import program
+from tests.support.programs import program, without_fork_notices
 
 pytestmark = pytest.mark.real
 
@@ -26,7 +26,7 @@ async def run(function: str, argument: object) -> dict[str, str]:
     async with program("-m", module, function, str(argument)) as process, asyncio.timeout(60):
         output, _ = await process.communicate()
     assert process.returncode == 0, output.decode()
-    lines = output.decode().splitlines()
+    lines = without_fork_notices(output.decode()).splitlines()
     assert all(": " in line for line in lines), output.decode()
     return dict(line.split(": ", 1) for line in lines)
 

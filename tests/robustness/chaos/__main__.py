@@ -35,8 +35,7 @@ from tests.support.arguments import count, natural
 from tests.support.network.interface import Network
 from tests.support.network.proxy import ProxyNetwork
 
-#: Set after the program has restarted itself with GRPC_ENABLE_FORK_SUPPORT=0. It cannot check the
-#: gRPC variable itself, because a module may have set it after gRPC was loaded.
+#: Set after the program has restarted itself with GRPC_ENABLE_FORK_SUPPORT=0.
 _RESTARTED = "RAFTIFY_CHAOS_RESTARTED"
 
 

@@ -11,18 +11,11 @@ returns a stub only for a ready channel. For example, a client proposes while no
 client can safely try node 3. With TLS, `Dialer` uses replaced certificate files when it next
 connects, and checks the revocation list if `TlsConfig.crl` is set.
 
-gRPC's threads do not survive a fork. The module therefore tracks the channels and servers that it
-creates. If none is in use any more, a fork on Linux waits for up to about two seconds until these
-threads have ended, so that the child can use gRPC. If a channel or server still exists at the fork,
-the child gets a ConfigError when it creates one, instead of calls that hang. The module also sets
-GRPC_ENABLE_FORK_SUPPORT=0 in the environment, unless the variable is set, because gRPC's fork
-handlers can crash child processes.
-
 Invariants:
 
 - raftify creates each channel and server with `open_channel` or `create_server`. They apply the
-  checks for forks, and the workarounds for slow event loops (`wakeups.py`) and, for channels, for
-  gevent.
+  checks for forks (`forks.py`), and the workarounds for slow event loops (`wakeups.py`) and, for
+  channels, for gevent.
 - A `Dialer` runs at most one attempt to connect at a time. An attempt continues if its callers time
   out or are cancelled.
 - Two channels never share a TCP connection, so heartbeats do not queue behind a snapshot.
@@ -31,29 +24,28 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import gc
-import logging
 import os
 import secrets
 import sys
-import time
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
-from pathlib import Path
-from threading import Event
+from contextlib import asynccontextmanager, contextmanager
 from types import SimpleNamespace
 from typing import Final, Protocol
-from weakref import WeakSet
 
 import grpc
 from grpc.aio import Channel, Server, StreamStreamMultiCallable, StreamUnaryMultiCallable
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
-from raftify.concurrency.fork import FORK_HINT
 from raftify.concurrency.greenlets import NativeThread, uses_gevent
 from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
+from raftify.raft.transport.connection.forks import (
+    check_process,
+    record_closed,
+    record_opened,
+    small_poller_stack,
+)
 from raftify.raft.transport.connection.rpc_errors import (
     classify_connection_error,
     describe,
@@ -213,96 +205,6 @@ def process_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
     return ""
 
 
-#: The channels and servers of this process. While there is one, gRPC has threads.
-_in_use: Final[WeakSet[Channel | Server]] = WeakSet()
-#: The channels in `_in_use` that are closed, but not freed yet.
-_closed: Final[WeakSet[Channel]] = WeakSet()
-#: The channels and servers that existed in the parent process when it forked this process.
-_inherited: Final[list[Channel | Server]] = []
-#: Is set if a channel or server was created since a fork last waited for gRPC's threads.
-_was_used: Final = Event()
-#: The ids of gRPC's threads that did not end while a fork waited, because other code of the program
-#: uses gRPC, too. Later forks do not wait while one of these threads runs.
-_lasting_threads: Final[set[str]] = set()
-#: Is set in a process that was forked while `_lasting_threads` ran. gRPC may be unusable then, but
-#: that is not certain. So it only causes a warning, and a hint in the error of a failed connection.
-_may_lack_threads: Final = Event()
-_FORK_SUPPORT: Final = "GRPC_ENABLE_FORK_SUPPORT"
-_LACKS_THREADS: Final = (
-    "this process was forked while other code had a gRPC channel: close it before the fork, or "
-    f"set {_FORK_SUPPORT}=1"
-)
-_GRPC_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
-#: Seconds between the checks for these threads, about two in total.
-_SHUTDOWN_PAUSES: Final = tuple(0.001 * 2**step for step in range(11))
-
-
-def _end_unused_grpc() -> None:
-    """Before a fork, wait for the end of gRPC's threads, unless a channel or server is open.
-
-    gRPC shuts down in the background after its last object is freed. A child that is forked during
-    that time can never connect.
-
-    This is the only place where raftify runs the garbage collector without `tune_interpreter`. A
-    closed channel stays in reference cycles, and only a collection ends gRPC's threads. It happens
-    only in a fork after the program has closed its last client or node.
-    """
-    if 0 < len(_closed) == len(_in_use):
-        gc.collect()  # for example, the traceback of a closed stream keeps its channel
-    if _was_used.is_set() and len(_closed) == len(_in_use):
-        for pause in _SHUTDOWN_PAUSES:
-            if not (threads := _grpc_threads()) or threads & _lasting_threads:
-                break
-            time.sleep(pause)
-            gc.collect()
-        else:
-            _lasting_threads.update(threads)
-        _was_used.clear()
-    if _lasting_threads and not _grpc_threads():
-        _lasting_threads.clear()
-
-
-def _grpc_threads() -> set[str]:
-    """Return the ids of gRPC's threads. The result is empty on systems without /proc."""
-    found = set()
-    for thread in Path("/proc/self/task").glob("*"):
-        with suppress(OSError):  # the thread has ended
-            if (thread / "comm").read_bytes().startswith(_GRPC_THREADS):
-                found.add(thread.name)
-    return found
-
-
-def _record_inherited() -> None:
-    """Record in the child of a fork whether the parent was using gRPC."""
-    _inherited.extend(_in_use)
-    has_support = os.environ.get(_FORK_SUPPORT, "").lower() in ("1", "t", "true", "y", "yes")
-    if _lasting_threads and not has_support:
-        _may_lack_threads.set()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=_end_unused_grpc, after_in_child=_record_inherited)
-
-
-def fork_hint() -> str:
-    """Return a further possible cause for a connection without a response, or ""."""
-    return f". Or {_LACKS_THREADS}" if _may_lack_threads.is_set() else ""
-
-
-def check_process() -> None:
-    """Check that gRPC works in this process. Call it before a channel or server is created.
-
-    Raises:
-        ConfigError: the process was forked while gRPC was in use. All calls would hang.
-    """
-    if _inherited:
-        raise ConfigError(f"gRPC is not available: {FORK_HINT}")
-    # By default, gRPC's fork handlers also run before a child process executes another program, and
-    # crash up to a quarter of them (`subprocess.run` with `user` or `preexec_fn`). gRPC reads the
-    # variable when it is used for the first time.
-    os.environ.setdefault(_FORK_SUPPORT, "0")
-
-
 @contextmanager
 def _native_poller() -> Iterator[None]:
     """Make gRPC start a real thread in this block, also under gevent. Create channels in it.
@@ -357,15 +259,14 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
     except ConfigError as error:
         raise PeerUnreachable(f"cannot connect: {error}") from error
     tls, options = config.tls, channel_options(config)
-    with reading_all_wakeups(), _native_poller():
+    with reading_all_wakeups(), small_poller_stack(), _native_poller():
         if tls is None:
             channel = grpc.aio.insecure_channel(address, options=options)
         else:
             if name := dns_name or tls.server_name_override:
                 options = (*options, ("grpc.ssl_target_name_override", name))
             channel = grpc.aio.secure_channel(address, channel_credentials(tls), options=options)
-    _in_use.add(channel)
-    _was_used.set()
+    record_opened(channel)
     return channel
 
 
@@ -374,13 +275,10 @@ def create_server(
 ) -> grpc.aio.Server:
     """Return a new server without a port."""
     check_process()
-    if _may_lack_threads.is_set():
-        logging.getLogger("raftify").warning("gRPC can hang or crash, because %s", _LACKS_THREADS)
     options = server_options(config, is_peer_port=is_peer_port)
-    with reading_all_wakeups():
+    with reading_all_wakeups(), small_poller_stack():
         server = grpc.aio.server(interceptors=interceptors, options=options)
-    _in_use.add(server)
-    _was_used.set()
+    record_opened(server)
     return server
 
 
@@ -489,7 +387,6 @@ class Dialer:
         self._check_open()
         if not done:
             reasons = "the machine is down, the program is frozen, or a firewall drops the packets"
-            reasons += fork_hint()
             raise PeerUnreachable(
                 f"no connection to {self._address} within {timeout:.3g} s and no error: {reasons}"
             )
@@ -595,7 +492,7 @@ class Dialer:
         channel, self._channel, self._stub = self._channel, None, None
         if channel is not None:
             await channel.close()
-            _closed.add(channel)
+            record_closed(channel)
 
     def _on_attempt_done(self, attempt: asyncio.Task[RaftStub]) -> None:
         self._attempt = None

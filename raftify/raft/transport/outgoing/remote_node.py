@@ -58,7 +58,8 @@ from raftify.raft.peers import (
 )
 from raftify.raft.service import Caller
 from raftify.raft.sessions import is_urgent_entry
-from raftify.raft.transport.connection.channel import Dialer, call_timeout, check_process
+from raftify.raft.transport.connection.channel import Dialer, call_timeout
+from raftify.raft.transport.connection.forks import check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
 from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.outgoing.call_streams import (
