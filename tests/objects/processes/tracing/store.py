@@ -8,6 +8,7 @@ import os
 import time
 import urllib.request
 from datetime import timedelta
+from typing import Any
 
 import grpc
 from opentelemetry import trace
@@ -29,7 +30,8 @@ def fetch_receipt(url: str) -> str:
     # gRPC must work in a child, also if the import has created an exporter.
     collector = os.environ["OTEL_EXPORTER_OTLP_ENDPOINT"].removeprefix("http://")
     with grpc.insecure_channel(collector) as channel:
-        channel.unary_unary(EXPORT)(b"", timeout=20)
+        export: Any = channel.unary_unary(EXPORT)
+        export(b"", timeout=20)
     with urllib.request.urlopen(url) as response:
         return str(response.read().decode())
 
