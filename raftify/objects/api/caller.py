@@ -218,9 +218,10 @@ class StateCaller(Generic[S]):
             total = await node.read(lambda bank: sum(bank.accounts.values()))   # only on a node
 
         The read is linearizable: it sees all commands that returned before it began (thesis section
-        6.4). It runs on a thread, and sees the state of one moment while commands continue.
-        After the timeout, its next access to a record raises. On a node, a cancellation has this
-        effect, too.
+        6.4). It sees the state of one moment while commands continue. It runs on a thread, or with
+        `subprocess=True` and @query in a child process. After the timeout, the next access to a
+        record raises on a thread, and a child is killed. On a node, a cancellation has this effect,
+        too.
 
         Raises:
             Exception: one of the query's `raises`, or any exception of a function without @query.
@@ -230,6 +231,7 @@ class StateCaller(Generic[S]):
             ConfigError: an argument is invalid, a method of the class has no @query, or a client
                 got another function.
             NoLeader, DeadlineExceeded: no response within the timeout.
+            CodeUnavailable: the member cannot start a child process.
             NodeStopped: the node is not running.
         """
         method = self._definition.method_of(query)

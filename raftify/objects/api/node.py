@@ -4,7 +4,7 @@
 the stop. The constructor starts nothing. `async with node` creates the store of the records, enters
 `Raft.open`, and attaches a `MemberService`, which answers the requests. It does not wait for a
 leader. With `subprocess=True`, it first starts the process that forks the child processes for
-commands (`processes/template.py`).
+the code of the class (`processes/template.py`).
 
 The end of the `with` block stops the node, and closes its threads and processes. The same `Node`
 can then be entered again. `monitor` has the health checks, also while the node is not running.
@@ -53,10 +53,10 @@ class Node(Member[S]):
     the node fails, the block is cancelled and raises the error of the node.
 
     Args:
-        subprocess: run commands in a child process instead of a thread. Then a command that
-            crashes, takes all memory or hangs in C code fails alone. The child imports the module
-            of `state`. The start fails if a command reads a global that has another value there,
-            for example because `main` has assigned it. Keep a value that changes in the state.
+        subprocess: run commands, queries and effects in child processes. Then one that crashes,
+            takes all memory or hangs in C code fails alone. The children import the module of
+            `state`. The start fails if the code reads a global that has another value there, for
+            example because `main` has assigned it. Keep a value that changes in the state.
             Only effects get RAFTIFY_SECRET and RAFTIFY_SECRET_FILE, after the import.
         child_setup: a function of a module, without arguments, that each new child process calls.
             It is for libraries that `main` sets up, such as Sentry or the instrumentation of an
