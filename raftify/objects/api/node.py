@@ -184,7 +184,7 @@ class Node(Member[S]):
                 environment = MemberEnvironment(
                     create_runner=partial(ChildRunner, template),
                     create_query_runners=partial(QueryChildren, template),
-                    create_effects=partial(ChildEffects, template),
+                    create_effects=partial(ChildEffects, template, self._code),
                 )
             async with self._open(replica) as raft:
                 service = self._attach(raft, environment, logger)

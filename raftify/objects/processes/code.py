@@ -58,10 +58,15 @@ class ClassCode:
         self.definition = definition
         self.reference = class_reference(definition.kind)
         self.setup = None if setup is None else class_reference(setup)
+        self._setup_function = setup
         self.digests = digests_of(definition)
         # Use only plain modules and `vars`, because `getattr` would load a lazy module.
         modules = [m for m in list(sys.modules.values()) if type(m) is type(sys)]
         self._stamps = _stamps_of(filter(None, (vars(m).get("__file__") for m in modules)))
+
+    def describe_effect(self, effect: str) -> EffectCode:
+        """Return the current `EffectCode` of an effect in the member."""
+        return code_of_effect(self.definition, effect, self._setup_function)
 
     def check_files(self) -> None:
         """Raise ConfigError if another process would import other code."""
@@ -169,10 +174,13 @@ class EffectCode(Struct, array_like=True):
                 )
 
 
-def code_of_effect(definition: Definition, effect: str) -> EffectCode:
-    """Describe an effect of this process."""
+def code_of_effect(
+    definition: Definition, effect: str, setup: Callable[[], object] | None = None
+) -> EffectCode:
+    """Describe an effect of this process. Only the member needs `setup`, its `child_setup`."""
     function = EFFECTS[effect]
-    return EffectCode(function._function.__module__, settings_of_effect(definition, function))
+    settings = settings_of_effect(definition, function, setup)
+    return EffectCode(function._function.__module__, settings)
 
 
 def check_effects(definition: Definition, expected: dict[str, EffectCode]) -> None:

@@ -52,7 +52,7 @@ from raftify.errors import RaftifyError
 from raftify.objects.jobs.attempts import limits_of
 from raftify.objects.jobs.effect_runs import missing_code, problem_of_effect
 from raftify.objects.jobs.steps import EndEffect, Interruption
-from raftify.objects.processes.code import EffectCode, code_of_effect
+from raftify.objects.processes.code import ClassCode, EffectCode
 from raftify.objects.processes.effects_main import Cancel, Report, Setup, Start
 from raftify.objects.processes.template import Child, ChildKind, Ending, Template
 from raftify.objects.state.context import Context
@@ -138,8 +138,8 @@ def _doubled(delay: float) -> float:
 class _Descriptions:
     """Describes the globals that the effects read in the member, and keeps that for some time."""
 
-    def __init__(self, definition: Definition) -> None:
-        self._definition = definition
+    def __init__(self, code: ClassCode) -> None:
+        self._code = code
         #: A large global takes long to describe, so that must not happen on the event loop.
         self.thread = ThreadWorker("raftify-globals", computes=False)
         self._codes: dict[str, asyncio.Future[EffectCode]] = {}
@@ -155,7 +155,7 @@ class _Descriptions:
     def _describe(self, effect: str) -> EffectCode:
         start = time.thread_time()
         try:
-            return code_of_effect(self._definition, effect)
+            return self._code.describe_effect(effect)
         finally:
             seconds = max(_CODE_SECONDS, (time.thread_time() - start) / _CODE_SHARE)
             self._ends[effect] = time.monotonic() + seconds
@@ -167,6 +167,7 @@ class ChildEffects:
     def __init__(
         self,
         template: Template,
+        code: ClassCode,
         definition: Definition,
         replica: Replica,
         background: BackgroundTasks,
@@ -176,7 +177,7 @@ class ChildEffects:
         self._template = template
         self._definition = definition
         self._replica = replica
-        self._descriptions = _Descriptions(definition)
+        self._descriptions = _Descriptions(code)
         variables = {name: os.environ[name] for name in SECRET_VARIABLES if name in os.environ}
         self._setup = Setup(variables, time.time())
         self._busy: Counter[str] = Counter()

@@ -67,7 +67,7 @@ from raftify.errors.failures import log_stack
 from raftify.errors.tracebacks import parse_stack
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
-from raftify.objects.processes.code import ClassCode, EffectCode, code_of_effect
+from raftify.objects.processes.code import ClassCode, EffectCode
 from raftify.objects.processes.logs import SPAN_CPU_SHARE, ChildLogs
 from raftify.objects.processes.memory import memory_limit
 from raftify.objects.state.globals import settings_of
@@ -246,7 +246,7 @@ class Template:
         records = os.fsencode(replica.path)
         # A module can create its `Node` before `main` assigns the settings, so read them only now.
         settings = settings_of(code.definition)
-        effects = {name: code_of_effect(code.definition, name) for name in [*EFFECTS]}
+        effects = {name: code.describe_effect(name) for name in [*EFFECTS]}
         self._launch = Launch(
             code.reference,
             code.digests,

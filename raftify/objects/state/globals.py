@@ -157,11 +157,22 @@ def settings_of(definition: Definition) -> dict[str, bytes]:
 
 
 def settings_of_effect(
-    definition: Definition, effect: EffectFunction[..., Any, Any]
+    definition: Definition,
+    effect: EffectFunction[..., Any, Any],
+    setup: Callable[[], object] | None = None,
 ) -> dict[str, bytes]:
-    """Like `settings_of`, for one effect. Each effect has another process, and so other globals."""
+    """Like `settings_of`, for one effect. Each effect has another process, and so other globals.
+
+    Args:
+        setup: the `child_setup`. The globals that it assigns are omitted, because the child of the
+            effect gets them from it.
+    """
     search = _EffectSearch(definition, effect)
     search.run()
+    if setup is not None:
+        of_setup = _EffectSearch(definition, setup)
+        of_setup.run()
+        search._values = of_setup.unchanged(search._values)
     return search.digests()
 
 
@@ -512,22 +523,23 @@ class _Search:
 
 
 class _EffectSearch(_Search):
-    """Finds the code and the values of one effect.
+    """Finds the code and the values of one effect, or of the `child_setup`.
 
     Unlike a command, an effect often uses a client that the program creates in `main` or in a
     lifespan. So this search also looks for the usual places of such a client.
     """
 
-    def __init__(self, definition: Definition, effect: EffectFunction[..., Any, Any]) -> None:
+    def __init__(self, definition: Definition, function: Callable[..., Any]) -> None:
         super().__init__(definition)
-        self._effect = effect
-        self._packages.add(effect._function.__module__.partition(".")[0])
+        self._root = function
+        self._packages.add(function.__module__.partition(".")[0])
 
     def _visit_roots(self) -> None:
-        self._visit(self._effect)
-        with suppress(ConfigError):  # a hint is undefined, which `schedule` reports
-            for kind in types_in([self._effect._method.arguments]):
-                self._visit(kind)
+        self._visit(self._root)
+        if isinstance(self._root, EffectFunction):
+            with suppress(ConfigError):  # a hint is undefined, which `schedule` reports
+                for kind in types_in([self._root._method.arguments]):
+                    self._visit(kind)
 
     def _visit(self, value: Any, depth: int = 0) -> None:
         # An effect can call another one directly.

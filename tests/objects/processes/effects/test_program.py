@@ -76,6 +76,11 @@ HARMLESS = {
         "api(), API",
         "api()",
     ),
+    "client from `child_setup`": (
+        f"POOL = None\ndef setup():\n global POOL\n POOL = {CLIENT}",
+        "POOL.execute()",
+        "setup()",
+    ),
     "cache": ("SEEN = set()", "1 in SEEN or SEEN.add(1)", "SEEN.add(2)"),
     "client of the cluster": ("", "Client(Post, cluster='a:1').call(Post.run)", ""),
     "node of the program": ("node = Node(Post, **PLACE)", "pass", ""),
@@ -140,7 +145,7 @@ def definition_in(names: dict[str, Any]) -> Definition:
 
 def start(load: Load, definitions: str, body: str, main: str) -> None:
     exec(main, names := load(definitions, body))
-    in_member = {"send": code_of_effect(definition_in(names), "send")}
+    in_member = {"send": code_of_effect(definition_in(names), "send", names.get("setup"))}
     check_effects(definition_in(load(definitions, body)), in_member)
 
 
