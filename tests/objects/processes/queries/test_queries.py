@@ -177,8 +177,11 @@ async def test_a_query_that_takes_all_memory_fails_alone(
     node: Any = single(Library, tmp_path).with_options(timeout=60)
     async with node:
         await node.call(Library.put, "a", b"first")
-        with pytest.raises(QueryFailed, match="take_memory has ended with too much memory"):
+        with pytest.raises(QueryFailed, match="take_memory raised MemoryError"):
             await node.read(Library.take_memory, 100 << 20)
+        # The child may allocate this much, but it exceeds the half of the limit for all children.
+        with pytest.raises(QueryFailed, match="take_memory has ended with too much memory"):
+            await node.read(Library.take_memory, 70 << 20)
         assert await node.read(Library.get, "a") == b"first"
         assert "memory" in failing_code(node)["Library.take_memory"]
 
