@@ -89,7 +89,8 @@ def node(directory: str) -> None:
 
 async def _use_node(directory: Path) -> None:
     async with LocalCluster(directory) as cluster:
-        raft = (await cluster.bootstrap()).raft
+        member = await cluster.bootstrap()
+        raft = member.raft
         storage = raft.storage()
         calls: Calls = {
             "propose": lambda: raft.propose(b"e"),
@@ -110,10 +111,11 @@ async def _use_node(directory: Path) -> None:
         # would end one child in a thousand (grpc/grpc#43055).
         run = partial(subprocess.run, ["true"], user=os.getuid(), close_fds=False)
         codes: Counter[int] = Counter()
-        for _ in range(100):
-            done = await asyncio.to_thread(run)
-            codes[done.returncode] += 1
-            await raft.propose(b"e")
+        async with create_client(member.address) as client:  # children crashed only with a stream
+            for _ in range(100):
+                await propose(client)
+                done = await asyncio.to_thread(run)
+                codes[done.returncode] += 1
         say("subprocess", dict(codes))
 
 
