@@ -100,4 +100,4 @@ def fell_silent(address: str) -> QueryFailed:
         f"the member at {address} has frozen, ended or become unreachable during the query. The "
         "query can be the cause, so it was not sent to another member: see that member's log. With "
         "`subprocess=True`, a query cannot stop a member, and the client repeats it"
-    )
+    )._with_reason(ErrorReason.RESPONSE_LOST)
