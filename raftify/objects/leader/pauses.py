@@ -13,6 +13,9 @@ one of them, serves the other callers for 5 s, and runs the next one. The status
 The cause is often an argument, so other callers may use the command without harm. The pause
 therefore applies only to the session of the failed call, until a second session has a failure, too.
 
+A slow timer can use up the whole pause. So the rest after it (`turns.py`) begins with a pause, too.
+Otherwise a call that has waited for the timer would then wait for the hanging command.
+
 Invariants:
 
 - A pause applies to all commands that have failed recently. Otherwise two of them could alternate.
@@ -108,7 +111,8 @@ class CommandPauses:
     def _add(self, session: int, name: str, seconds: float) -> None:
         now = self._loop.time()
         last = self._failures.get(name, _Failure(-math.inf, session))
-        is_repeated = now - last.time < _FORGET_SECONDS
+        # Count up to the start of the call, because its time limit can be longer than this time.
+        is_repeated = now - seconds - last.time < _FORGET_SECONDS
         is_one_session = last.session == session or not is_repeated
         self._failures[name] = _Failure(now, session if is_one_session else None)
         if now - last.time < WARNING_SECONDS:
@@ -118,10 +122,17 @@ class CommandPauses:
                 "which delays all calls: see its stack in this member's log"
             )
             self._replica.warn(Problem(ProblemKind.FAILING_CODE, text, name=label))
-        self.close()
-        self.is_active = True
-        pause = min(max(seconds, _MIN_PAUSE), _MAX_PAUSE) if is_repeated else _MIN_PAUSE
-        self._timer = self._loop.call_later(pause, self._end)
+        self.begin(min(max(seconds, _MIN_PAUSE), _MAX_PAUSE) if is_repeated else _MIN_PAUSE)
+
+    def begin(self, seconds: float) -> None:
+        """Pause for at least `seconds`, if a command has failed recently."""
+        now = self._loop.time()
+        if self._timer is not None and self._timer.when() >= now + seconds:
+            return
+        if any(now - last.time < _FORGET_SECONDS for last in self._failures.values()):
+            self.close()
+            self.is_active = True
+            self._timer = self._loop.call_later(seconds, self._end)
 
     def _end(self) -> None:
         self.is_active = False

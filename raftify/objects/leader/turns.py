@@ -13,6 +13,10 @@ end. The rest gives a caller time for several calls in a row, for example to ope
 For example, 100 timers take 4.9 s each. A call that arrives during the first one is executed after
 it, in a batch without timers. The second timer begins 1.2 s after the end of the first.
 
+Timers and a hanging command (`pauses.py`) must not delay one call together. So the timers also rest
+after a command has hung, and such a command is paused for the first half of the rest after a step.
+The one that was slow waits longer than the other one, so they cannot starve each other.
+
 Invariants:
 
 - The runs of timers and the claims keep their order, so a claim follows the runs of the last one.
@@ -35,6 +39,8 @@ _SLOW_SECONDS: Final = 0.1
 #: The timers rest for this share of the time of a slow step, but at most for these seconds.
 _REST_SHARE: Final = 0.25
 _MAX_REST: Final = 5.0
+#: The longest rest after a command has hung, in seconds. It must end before that command's pause.
+_MAX_REST_AFTER_COMMAND: Final = 1.0
 
 #: A request or a step, with the future of its result.
 QueuedCall = tuple[asyncio.Future[bytes], Request]
@@ -45,11 +51,18 @@ class Turns:
 
     Args:
         steps: the pipeline's queue of steps.
+        pause_commands: pauses the commands that have hung recently, for some seconds.
         on_ready: is called at the end of a rest.
     """
 
-    def __init__(self, steps: deque[QueuedCall], on_ready: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        steps: deque[QueuedCall],
+        pause_commands: Callable[[float], None],
+        on_ready: Callable[[], None],
+    ) -> None:
         self._steps = steps
+        self._pause_commands = pause_commands
         self._on_ready = on_ready
         self._are_steps_first = False
         #: Is set during a rest, and ends it.
@@ -81,7 +94,7 @@ class Turns:
         return [*steps, *calls] if self._are_steps_first else [*calls, *steps]
 
     def note_batch(self, requests: list[Request], count: int, start: float, end: float) -> None:
-        """Begin a rest if a step has made this batch slow, or has failed in it.
+        """Begin a rest if a step has made this batch slow, or if a request has failed in it.
 
         Args:
             count: the number of the results. It is 0 if the batch was dropped.
@@ -92,11 +105,17 @@ class Turns:
             is_slow = end - start > _SLOW_SECONDS and requests[count - 1].is_ordered
         else:
             is_slow = any(request.is_ordered and request.failure for request in requests)
+        seconds = min((end - start) * _REST_SHARE, _MAX_REST)
         if is_slow:
-            self.close()
             self._slow_end = end
-            seconds = min((end - start) * _REST_SHARE, _MAX_REST)
-            self._rest = asyncio.get_running_loop().call_later(seconds, self._end_rest)
+            self._begin_rest(seconds)
+            self._pause_commands(seconds / 2)
+        elif not count and self._rest is None and any(request.failure for request in requests):
+            self._begin_rest(min(seconds, _MAX_REST_AFTER_COMMAND))
+
+    def _begin_rest(self, seconds: float) -> None:
+        self.close()
+        self._rest = asyncio.get_running_loop().call_later(seconds, self._end_rest)
 
     def _end_rest(self) -> None:
         self._rest = None
