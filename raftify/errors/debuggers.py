@@ -81,17 +81,25 @@ def _has_pdb() -> bool:
 async def wait_with_limit(future: asyncio.Future[Any], seconds: float) -> None:
     """Wait for `future` for at most `seconds`, without the time in which a debugger is active.
 
-    The seconds are a sum of intervals, because pdb can also stop the event loop. No check can see
-    the debugger then.
+    pdb can also stop the event loop, and no check can see the debugger then. So a long delay of a
+    check does not count. A short one does, or a busy event loop would prolong the limit.
     """
-    checks = max(math.ceil(seconds / _CHECK_INTERVAL), _MIN_CHECKS)
-    interval = seconds / checks if seconds > 0 else _CHECK_INTERVAL / checks
-    while checks:
-        await asyncio.wait([future], timeout=interval)
+    now = asyncio.get_running_loop().time
+    interval = min(seconds / _MIN_CHECKS, _CHECK_INTERVAL)
+    long_delay = min(seconds, _CHECK_INTERVAL)
+    left = seconds
+    while left > 0:
+        planned = min(left, interval)
+        check_at = now() + planned
+        await asyncio.wait([future], timeout=planned)
         if future.done():
             return
+        delay = now() - check_at
         if not is_debugging():
-            checks -= 1
+            left -= planned + delay if 0 < delay < long_delay else planned
+    # If a debugger has used up the time before this call, the wait lasts until it has ended.
+    while seconds <= 0 and not future.done() and is_debugging():
+        await asyncio.wait([future], timeout=_CHECK_INTERVAL)
 
 
 class DebuggableTimeout:

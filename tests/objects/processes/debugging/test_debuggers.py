@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from raftify import CommandFailed, State, command
-from raftify.errors.debuggers import is_debugging
+from raftify.errors.debuggers import is_debugging, wait_with_limit
 from tests.objects.processes.debugging import debugged
 from tests.support.ports import free_address, free_port
 
@@ -145,3 +145,22 @@ def test_other_tools_keep_the_limits(tool: str) -> None:
     finally:
         profiler.disable()
         sys.settrace(before)
+
+
+@pytest.mark.parametrize(("limit", "delay"), [(30, 0.5), (2, 0.25), (0, 0)])
+async def test_a_busy_event_loop_does_not_prolong_a_limit(
+    limit: float, delay: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each wait ends `delay` seconds late, as beside an effect with many short blocking calls."""
+    loop = asyncio.get_running_loop()
+    now = 0.0
+
+    async def wait_too_long(_futures: object, *, timeout: float) -> None:
+        nonlocal now
+        now += timeout + delay
+
+    with monkeypatch.context() as patch:
+        patch.setattr(loop, "time", lambda: now)
+        patch.setattr(asyncio, "wait", wait_too_long)
+        await wait_with_limit(loop.create_future(), limit)
+    assert limit <= now <= limit + delay
