@@ -4,7 +4,8 @@ A read has no effect, so a client normally repeats it on another member if its r
 a query can run code of an application in the member's process (`lacks_isolation` of the state
 machine). If that code holds the GIL or crashes, each repetition stops one more member, and one call
 stops the cluster. So such a query fails with QueryFailed if its member has received it, and then
-falls silent. The client cannot tell this from another failure of the member during the query.
+falls silent. The client cannot tell this from another failure of the member during the query. If
+the connection breaks, and the member then answers a question, the query is repeated as usual.
 
 A member can also be dead before the query is sent. A machine without power sends no error, so the
 connection still accepts the query. Therefore the client sends the query only to a member that has
@@ -17,7 +18,7 @@ fails. The next read goes to node 2.
 Invariants:
 
 - A query that a member without isolation may be running is sent again only after an answer of that
-  member, such as NotLeader or NodeStopped.
+  member, such as NotLeader, NodeStopped or its view of the cluster.
 - No relay forwards such a query, because it would repeat it. The relay answers it from its state.
 - A busy client needs no questions, because each response shows that the member works.
 """
@@ -79,25 +80,44 @@ class CrashGuard:
             PeerUnreachable: the query can be sent to another member.
         """
         now = asyncio.get_running_loop().time
-        if self.needs_question(address, start := now()):
+        start = now()
+        deadline = start + timeout
+        if self.needs_question(address, start):
             if not await self._endpoints.is_answering(address, min(timeout, PROBE_TIMEOUT)):
                 raise PeerUnreachable(f"{address} does not answer, so the query was not sent")
-            timeout = max(start + timeout - now(), 0.001)
+            timeout = max(deadline - now(), 0.001)
         try:
             response = await node.query(data, timeout=timeout, stale=stale, local=local)
         except PeerUnreachable as error:
             is_lost = error.reason is ErrorReason.RESPONSE_LOST
-            if is_lost and self.is_exposed(address) and not self._endpoints.is_closed:
-                raise fell_silent(address) from error
-            raise
+            if not is_lost or not self.is_exposed(address) or self._endpoints.is_closed:
+                raise
+            if await self._has_survived(node, address, deadline - now()):
+                raise
+            raise fell_silent(address) from error
         self._responded_at[address] = now()
         return response
+
+    async def _has_survived(self, node: RemoteNode, address: str, seconds_left: float) -> bool:
+        """Return True if the member still answers after its connection `node` has lost a query."""
+        endpoints = self._endpoints
+        before = endpoints.view_since(address, -math.inf)
+        # The tracker closes the connection to a leader that was silent for a whole election. If
+        # that member answers now, the query may have frozen it until now.
+        if before is None or not endpoints.is_open(node, address):
+            return False
+        if not await endpoints.is_answering(address, min(seconds_left, PROBE_TIMEOUT)):
+            return False
+        # Behind a load balancer, another member can answer.
+        after = endpoints.view_since(address, -math.inf)
+        return after is not None and after.node_id == before.node_id
 
 
 def fell_silent(address: str) -> QueryFailed:
     """Return the error for a query that may have stopped the member at `address`."""
     return QueryFailed(
         f"the member at {address} has frozen, ended or become unreachable during the query. The "
-        "query can be the cause, so it was not sent to another member: see that member's log. With "
-        "`subprocess=True`, a query cannot stop a member, and the client repeats it"
+        "query can be the cause, so it was not sent to another member: read again if that member's "
+        "log shows another cause. With `subprocess=True`, a query cannot stop a member, and the "
+        "client repeats it"
     )._with_reason(ErrorReason.RESPONSE_LOST)

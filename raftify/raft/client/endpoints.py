@@ -237,6 +237,10 @@ class EndpointTracker:
         address = self.silent[1] if self.silent and node is self.silent[0] else self.leader_address
         return address, node is self._relays.get(address)
 
+    def is_open(self, node: RemoteNode, address: str) -> bool:
+        """Return False if the tracker has closed `node`, which is a connection to `address`."""
+        return node is self._nodes.get(address) or node is self._relays.get(address)
+
     def connect_as_member(self, address: str, caller: Handshake) -> RemoteNode:
         """Return a new connection whose calls have the proof of a member. Close it after use."""
         node = self._connect(address, self._config, cluster_id=self._cluster_id)
