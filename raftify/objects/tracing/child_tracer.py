@@ -5,10 +5,12 @@ A child imports this module only after the member has answered that it has a pro
 
 from __future__ import annotations
 
-import sys
+import inspect
 import time
 import traceback
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial, wraps
 from typing import Any, Final
 
 from opentelemetry import trace
@@ -35,19 +37,34 @@ _MAX_CHARACTERS: Final = 100_000
 def install(connection: MemberSocket) -> trace.TracerProvider:
     """Let all tracers of this process send their spans to the member. Return their provider."""
     provider = _Provider(connection)
-    if global_provider() is None:
+    if (existing := global_provider()) is None:
         trace.set_tracer_provider(provider)
-    # The import of the class or `child_setup` can have set a provider. It cannot be replaced, and
-    # the user's modules have its tracers already.
-    if (sdk := sys.modules.get("opentelemetry.sdk.trace")) is not None:
-
-        def start_span(tracer: Any, *args: Any, **kwargs: Any) -> Span:
-            scope = tracer._instrumentation_scope
-            ours = provider.get_tracer(scope.name, scope.version, scope.schema_url)
-            return ours.start_span(*args, **kwargs)
-
-        sdk.Tracer.start_span = start_span
+    else:
+        _redirect(existing, provider)
     return provider
+
+
+def _redirect(existing: trace.TracerProvider, provider: _Provider) -> None:
+    """Let `provider` start the spans of `existing`, which the import or `child_setup` has set.
+
+    A global provider cannot be replaced, and the user's modules have its tracers already. Another
+    provider, such as the private one of a library, keeps its spans, because it has other receivers.
+    """
+    sample = existing.get_tracer("raftify")
+    # All tracers of one provider of the SDK share this object.
+    if (processor := getattr(sample, "span_processor", None)) is None:
+        return
+    kind: Any = type(sample)
+    original = kind.start_span
+
+    def start_span(tracer: Any, *args: Any, **kwargs: Any) -> Any:
+        if tracer.span_processor is not processor:
+            return original(tracer, *args, **kwargs)
+        scope = getattr(tracer, "_instrumentation_scope", None)  # the SDK has no public name for it
+        name = (scope.name, scope.version, scope.schema_url) if scope else ("unknown",)
+        return provider.get_tracer(*name).start_span(*args, **kwargs)
+
+    kind.start_span = start_span
 
 
 class _Provider(trace.TracerProvider):
@@ -106,9 +123,51 @@ class _Tracer(trace.Tracer):
             return trace.NonRecordingSpan(own)
         return _Span(self._connection, started.number, own)
 
-    # This method only calls `start_span` and `use_span`. Unlike a plain context manager, its result
-    # can also decorate an `async` function.
-    start_as_current_span = trace.NoOpTracer.start_as_current_span
+    def start_as_current_span(self, *args: Any, **kwargs: Any) -> Any:
+        return _Block(partial(self._use_new_span, *args, **kwargs))
+
+    @contextmanager
+    def _use_new_span(
+        self,
+        name: str,
+        context: Context | None = None,
+        kind: SpanKind = SpanKind.INTERNAL,
+        attributes: _Attributes = None,
+        links: Sequence[Link] | None = None,
+        start_time: int | None = None,
+        record_exception: bool = True,  # noqa: FBT001, FBT002
+        set_status_on_exception: bool = True,  # noqa: FBT001, FBT002
+        end_on_exit: bool = True,  # noqa: FBT001, FBT002
+        **_: object,
+    ) -> Iterator[Span]:
+        span = self.start_span(name, context, kind, attributes, links, start_time)
+        with trace.use_span(span, end_on_exit, record_exception, set_status_on_exception):
+            yield span
+
+
+class _Block:
+    """A context manager that can also decorate a function. Each call then gets a new block."""
+
+    def __init__(self, create: Callable[[], AbstractContextManager[Span]]) -> None:
+        self._create = create
+        self._block = create()
+
+    def __enter__(self) -> Span:
+        return self._block.__enter__()
+
+    def __exit__(self, *exception: object) -> bool | None:
+        return self._block.__exit__(*exception)
+
+    def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
+        def call(*args: object, **kwargs: object) -> object:
+            with self._create():
+                return function(*args, **kwargs)
+
+        async def call_async(*args: object, **kwargs: object) -> object:
+            with self._create():
+                return await function(*args, **kwargs)
+
+        return wraps(function)(call_async if inspect.iscoroutinefunction(function) else call)
 
 
 class _Span(Span):

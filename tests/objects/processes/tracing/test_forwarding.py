@@ -12,6 +12,7 @@ from typing import Any
 from unittest.mock import patch
 
 import pytest
+from opentelemetry.sdk.trace import Tracer
 
 from raftify import CommandFailed, QueryFailed
 from raftify.objects.processes import logs
@@ -85,3 +86,41 @@ async def test_the_member_ends_the_oldest_of_too_many_open_spans(spans: Spans, s
         for name in "abc":
             tracer.start_span(name, attributes={"huge": 1 << 80, "text": "\ud800"})
     assert spans.paths() == ["a"]
+
+
+async def test_a_span_is_current_in_a_block_and_in_a_decorated_function(
+    spans: Spans, sender: Any
+) -> None:
+    tracer = child_tracer._Provider(sender).get_tracer("test")
+
+    @tracer.start_as_current_span("plain")
+    def fail() -> None:
+        raise KeyError("a")
+
+    @tracer.start_as_current_span("async")
+    async def wait_and_fail() -> None:
+        await asyncio.sleep(0)
+        fail()
+
+    with tracer.start_as_current_span("block"):
+        for _ in range(2):
+            with pytest.raises(KeyError):
+                await wait_and_fail()
+    sender.ask(AskProvider(), default=False)  # the member has handled all earlier messages
+    assert spans.paths() == ["block", *["block > async"] * 2, *["block > async > plain"] * 2]
+    assert spans.named("plain")[0].status.description == "KeyError: 'a'"
+
+
+async def test_a_private_provider_of_a_child_keeps_its_spans(spans: Spans, sender: Any) -> None:
+    of_child = Spans()
+    private = Spans()
+    with (
+        patch.object(Tracer, "start_span", Tracer.start_span),  # restores the method
+        patch.object(child_tracer, "global_provider", return_value=of_child.provider),
+    ):
+        child_tracer.install(sender)
+        of_child.provider.get_tracer("shop").start_span("global").end()
+        private.provider.get_tracer("library").start_span("private").end()
+    sender.ask(AskProvider(), default=False)
+    assert (spans.paths(), of_child.paths(), private.paths()) == (["global"], [], ["private"])
+    assert spans.named("global")[0].instrumentation_scope.name == "shop"
