@@ -44,7 +44,13 @@ from __future__ import annotations
 import asyncio
 from enum import Enum, auto
 
-from raftify.errors import InvariantViolation, NodeStopped, QueryFailed, StateDiverged, StorageFull
+from raftify.errors import (
+    InvariantViolation,
+    NodeStopped,
+    ProposalDropped,
+    StateDiverged,
+    StorageFull,
+)
 from raftify.raft.state_machine import PersistentStateMachine
 
 
@@ -189,11 +195,11 @@ class StateCondition:
         The verdict does not count here, because a comparison needs the digest of any state.
 
         Raises:
-            QueryFailed: the state is damaged, and the node builds it again.
+            ProposalDropped: the state is damaged, and the node builds it again.
             NodeStopped: a change was interrupted.
         """
         if damage := self.damage:
-            raise QueryFailed(f"this node builds its state again: {damage}")
+            raise ProposalDropped(f"this node builds its state again, so retry later: {damage}")
         if self._is_incomplete:
             raise NodeStopped("the state machine was stopped in the middle of an entry")
 

@@ -57,6 +57,7 @@ from raftify.errors import (
     LeaderTransferring,
     NodeStopped,
     NotLeader,
+    ProposalDropped,
     QueryFailed,
     RaftifyError,
     Rejected,
@@ -578,7 +579,7 @@ class StateComparison:
             return b""
         try:
             return await self._runner.digest(index)
-        except QueryFailed as error:
+        except (QueryFailed, ProposalDropped) as error:
             if not isinstance(error.__cause__, NotImplementedError):
                 self._logger.warning("cannot compare the state of this node: %s", error)
             return b""
