@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterator
 from datetime import timedelta
 from typing import Any
@@ -162,6 +163,25 @@ async def test_reads_and_failures(members: Members, spans: Spans) -> None:
     assert failed.status.description == "KeyError: 'missing'"
     assert 'raise KeyError("missing")' in failed.events[0].attributes["exception.stacktrace"]
     assert spans.named("call Post.broken")[0].attributes["error.type"] == "CommandFailed"
+
+
+@replicated(Post)
+async def test_a_failure_is_logged_in_its_span(members: Members, spans: Spans) -> None:
+    logged = []
+
+    def note_span(record: logging.LogRecord) -> bool:
+        if record.exc_info:
+            logged.append(trace.get_current_span().get_span_context().span_id)
+        return True
+
+    leader = await members.cluster.leader()
+    with patch.object(logging.getLogger("raftify"), "filters", [note_span]):
+        with pytest.raises(CommandFailed):
+            await members.call(leader, Post.broken)
+        await members.call(leader, Post.send, "")
+        await asyncio.sleep(6)
+    names = "command Post.broken", "effect mail_parcel"
+    assert logged == [spans.named(name)[0].context.span_id for name in names]
 
 
 @replicated(Post)

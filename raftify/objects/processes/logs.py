@@ -94,6 +94,7 @@ class _Failed(Struct, tag=True):
     message: str
     error: ErrorCopy
     count: int
+    trace_context: bytes
 
 
 class _AskLevels(Struct, tag=True):
@@ -201,7 +202,8 @@ def _deliver(message: _Record | _Warning | _Failed) -> None:
     try:
         if isinstance(message, _Failed):
             error = message.error.rebuild()
-            Failures.log.add(message.failure, message.message, error, message.count)
+            with inside_span(message.trace_context):
+                Failures.log.add(message.failure, message.message, error, message.count)
         elif isinstance(message, _Warning):
             _warn(message)
         else:
@@ -313,7 +315,7 @@ class _Sender(logging.Handler):
     def send_failure(self, failure: Failure, text: str, error: BaseException, count: int) -> None:
         """See the argument `write` of `FailureLog`."""
         with suppress(OSError, ValueError, MemoryError):  # the caller must still get its answer
-            self._send(_Failed(failure, text, ErrorCopy.of(error), count))
+            self._send(_Failed(failure, text, ErrorCopy.of(error), count, current_context()))
 
     def send_warning(
         self,
@@ -381,11 +383,12 @@ def _copy_record(record: logging.LogRecord) -> _Record:
     attributes["msg"] = safe_text(text, _MAX_CHARACTERS)
     # Error trackers group the records by their format, and structured logs have a dict in `msg`.
     # So these stay separate, if their plain copies give the same text.
-    message = _plain(record.msg)
-    arguments = _plain(record.args or ())
-    with suppress(TypeError, ValueError, KeyError):
-        if (str(message) % _as_arguments(arguments) if arguments else str(message)) == text:
-            attributes |= {"msg": message, "args": arguments}
+    if len(text) <= _MAX_CHARACTERS:
+        message = _plain(record.msg)
+        arguments = _plain(record.args or ())
+        with suppress(TypeError, ValueError, KeyError):
+            if (str(message) % _as_arguments(arguments) if arguments else str(message)) == text:
+                attributes |= {"msg": message, "args": arguments}
     error = record.exc_info[1] if record.exc_info else None
     return _Record(attributes, None if error is None else ErrorCopy.of(error), current_context())
 

@@ -167,9 +167,14 @@ class OpenSpan:
             self._span.set_attribute("error.type", type(error).__qualname__)
             self._span.record_exception(error)
 
+    @property
+    def context(self) -> bytes:
+        """The trace context for the children of this span."""
+        return encode_context(self._span.get_span_context(), self._depth)
+
     def add_to(self, call: bytes) -> bytes:
         """Return an encoded call with this span as its parent."""
-        return with_trace(call, encode_context(self._span.get_span_context(), self._depth))
+        return with_trace(call, self.context)
 
     def run(self, function: Callable[..., R], /, *args: object) -> R:
         """Make this the current span, and return `function(*args)`.

@@ -109,6 +109,10 @@ class Buggy(State):
         LOGGER.log(level, "order %s", text, extra={"items": {"tea": 2}, "price": Decimal("1.50")})
 
     @command
+    def log_rows(self) -> None:
+        LOGGER.warning("rows %s", ["x" * 10_000] * 500)
+
+    @command
     def log_group(self) -> None:
         try:
             try:

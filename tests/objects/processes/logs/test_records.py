@@ -124,6 +124,13 @@ async def test_a_record_keeps_its_fields(node: Any, caplog: Caplog) -> None:
     assert (vars(record)["items"], str(vars(record)["price"])) == ({"tea": 2}, "1.50")
 
 
+@only_in_child
+async def test_a_record_with_large_arguments_is_cut(node: Any, caplog: Caplog) -> None:
+    await node.call(Buggy.log_rows)
+    (record,) = await records_so_far(node, caplog)
+    assert record.getMessage().startswith("rows ['xxx")
+
+
 async def test_a_record_keeps_its_causes_and_groups(node: Any, caplog: Caplog) -> None:
     await node.call(Buggy.log_group)
     (record,) = await records_so_far(node, caplog)
