@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -11,6 +12,7 @@ from typing import Any
 import pytest
 
 from raftify import Client, ConfigError, Node
+from tests.objects.processes.effects.errands import SHORT, Errands
 from tests.objects.processes.tracing import program as caller
 from tests.objects.processes.tracing.receivers import Received, receivers
 from tests.objects.processes.tracing.store import Store
@@ -99,6 +101,8 @@ async def test_one_function_configures_serve_and_its_children(
     assert "command Store.report" in received.paths()  # its caller has no trace
     span = int.from_bytes(received.only("command Store.buy").span_id)
     assert log.count("bought") == log.count(f"own format: bought in {span:x}\n") == 1
+    span = int.from_bytes(received.only("command Store.broken").span_id)
+    assert f"own format: Store.broken raised KeyError: 'missing' in {span:x}\n" in log
     titles = sorted(map(title_of, received.events))
     assert titles == [
         "KeyError",
@@ -130,6 +134,26 @@ async def test_a_child_works_after_an_exception_of_its_setup(
     async with node:
         await node.with_options(timeout=40).call(Store.step, None)
     assert "the setup function of a child process raised OSError: the port" in caplog.text
+
+
+def set_up_slowly() -> None:
+    time.sleep(SHORT + 2)
+
+
+@pytest.mark.long
+async def test_the_setup_does_not_count_for_the_timeout_of_an_effect(tmp_path: Path) -> None:
+    address = free_address()
+    log = str(tmp_path / "runs")
+    node = Node(
+        Errands, address=address, cluster=address, data_dir=tmp_path / "data", subprocess=True,
+        child_setup=set_up_slowly,
+    )  # fmt: skip
+    async with node, asyncio.timeout(40):
+        patient = node.with_options(timeout=40)
+        await patient.call(Errands.start, [("brief_async_errand", "", log)])
+        while not (outcome := await patient.read(Errands.outcome, log)):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+    assert outcome == "done"
 
 
 @pytest.mark.parametrize("setup", [lambda: None, partial(print), run_caller, title_of, "a:b"])
