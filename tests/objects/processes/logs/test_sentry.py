@@ -88,3 +88,13 @@ async def test_the_example_of_the_guide_has_its_output(tmp_path: Path) -> None:
         output = (await process.communicate())[0].decode().replace(str(tmp_path), "/app")
     expected = page.partition("```text\n")[2].partition("```")[0]
     assert {*expected.splitlines()} - {"  ..."} <= {*output.splitlines()}
+
+
+@pytest.mark.long
+async def test_the_other_snippets_of_the_guide_run(tmp_path: Path) -> None:
+    page = (DOCS / "objects/bugs.md").read_text(encoding="utf-8")
+    codes = [code for _, code in SNIPPET.findall(page)[1:]]
+    (tmp_path / "guide.py").write_text("\n".join([*codes, "setup()"]))
+    async with program("guide.py", cwd=tmp_path, SENTRY_DSN="") as process:
+        output = (await process.communicate())[0].decode()
+    assert process.returncode == 0, output
