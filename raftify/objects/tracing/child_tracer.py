@@ -150,12 +150,12 @@ class _Block:
 
     def __init__(self, create: Callable[[], AbstractContextManager[Span]]) -> None:
         self._create = create
-        self._block = create()
+        self._block: Any = create()
 
-    def __enter__(self) -> Span:
+    def __enter__(self) -> Any:
         return self._block.__enter__()
 
-    def __exit__(self, *exception: object) -> bool | None:
+    def __exit__(self, *exception: object) -> Any:
         return self._block.__exit__(*exception)
 
     def __call__(self, function: Callable[..., Any]) -> Callable[..., Any]:
