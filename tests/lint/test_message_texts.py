@@ -83,6 +83,9 @@ OTHER_TEXTS = {
     ],
     # The names of the cases of a benchmark.
     "benchmarks/coordination.py: watches": ["kind == 'many clients'", "kind != 'no watches'"],
+    "benchmarks/jobs_node.py: plan": ["kind == 'async def'"],
+    # The name of a type in a stored shape.
+    "raftify/objects/values/equality.py: value": ["wire.startswith(b'tuple of ')"],
     # The lines of a log, which are counted for a column of the output.
     "benchmarks/snapshots.py: snapshots": ["path.read_text().count('took a snapshot')"],
     # The name of a function in a schema of pydantic.
