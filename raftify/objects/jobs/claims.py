@@ -4,8 +4,9 @@
 
 A claim reads only the queues of functions that are not paused. It merges those of the commands, so
 that timers run in the order of their times. A command with a backoff gets a single timer, in a
-claim without other timers (`backoff.py`). These trials and the other timers have priority in turn,
-so several broken commands cannot starve the healthy ones, nor the other way round.
+claim without other timers (`backoff.py`). Such a trial has priority only if the last claim has
+taken other timers during a backoff. So the healthy timers run between a failure and its first
+trial, and between any two trials, but they cannot starve the trials.
 
 A delay ends at a `time` on the wall clock, so that an outage counts. But a delay of 20 s that began
 on a clock ten years ahead would last ten years. So the job also stores its end in elapsed time.
@@ -95,12 +96,14 @@ class Claimed(Struct, array_like=True):
         next_time, next_elapsed: the next `Claim` is due at this time of the wall clock, or at this
             elapsed time. 0 means at once.
         context: the revision, `now`, the elapsed time and the wall clock, for the effects.
+        prefers_trial: the value for the next `Claim`.
     """
 
     jobs: list[JobRecord] = []
     next_time: float = math.inf
     next_elapsed: float = math.inf
     context: tuple[int, float, float, float] = (0, 0.0, 0.0, 0.0)
+    prefers_trial: bool = False
 
 
 decode_claimed: Final = msgpack.Decoder(Claimed).decode
@@ -235,8 +238,10 @@ class Claimer:
         commands = map(Queues, self._jobs.commands())
         unpaused = [queues for queues in commands if pauses.cause_for(queues) is None]
         self._claim_jobs(unpaused, _CLAIM_JOBS, step.running, claimed)
-        # After each claim of timers, the next one follows at once. So no trial is forgotten.
-        if not step.prefers_trial and not claimed.jobs:
+        if claimed.jobs:
+            # After each claim of timers, the next one follows at once. So no trial is forgotten.
+            claimed.prefers_trial = bool(pauses.backoffs)
+        elif not step.prefers_trial:
             self._claim_trial(step, pauses, claimed)
 
     def _claim_trial(self, step: Claim, pauses: Pauses, claimed: Claimed) -> bool:
