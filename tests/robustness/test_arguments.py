@@ -18,6 +18,7 @@ import pytest
         ("tests.robustness.load --reads x", "not an integer"),
         ("tests.robustness.attacks.port --minutes 0", "above 0"),
         ("tests.robustness.attacks.port --only nonsense", "no attack"),
+        ("tests.robustness.bugs --seconds 0", "above 0"),
         ("tests.raft.storage.soak 0", "at least 1"),
         ("tests.raft.storage.soak x", "not an integer"),
         ("tests.raft.storage.soak 1 -1", "not an integer"),
