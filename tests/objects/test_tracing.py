@@ -12,14 +12,13 @@ from unittest.mock import patch
 import pytest
 from msgspec import msgpack
 from opentelemetry import trace
-from opentelemetry.sdk.trace import Span, TracerProvider
-from opentelemetry.sdk.trace.export import SimpleSpanProcessor
-from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.sdk.trace import Span
 
 from raftify import CommandFailed, EffectFailure, State, Table, command, context, effect, query
 from raftify.errors import UnsupportedCommand
 from raftify.objects.state.definition import definition_of
 from raftify.objects.tracing.spans import MAX_DEPTH, Providers, decode_context, encode_context
+from tests.objects.spans import Spans
 from tests.support.states import Members, all_records, replicated
 
 
@@ -65,30 +64,6 @@ class TickingPost(Post):
     @command(every=timedelta(seconds=1))
     def tick(self) -> None:
         context().schedule(None, Post.note, "tick")
-
-
-class Spans:
-    """A provider that raftify uses instead of the global one, which a process can set only once."""
-
-    def __init__(self) -> None:
-        self.exporter = InMemorySpanExporter()
-        self.provider = TracerProvider(shutdown_on_exit=False)
-        self.provider.add_span_processor(SimpleSpanProcessor(self.exporter))
-
-    def named(self, name: str) -> list[Any]:
-        return [span for span in self.exporter.get_finished_spans() if span.name == name]
-
-    def paths(self) -> list[str]:
-        """Return the name of each span, after those of its ancestors."""
-        spans: dict[int, Any] = {s.context.span_id: s for s in self.exporter.get_finished_spans()}
-
-        def path(span: Any) -> str:
-            if span.parent is None:
-                return str(span.name)
-            assert span.parent.trace_id == span.context.trace_id
-            return f"{path(spans[span.parent.span_id])} > {span.name}"
-
-        return sorted(map(path, spans.values()))
 
 
 @pytest.fixture

@@ -20,8 +20,8 @@ from raftify.objects.processes.template import Child, ChildKind, Template
 from raftify.objects.store.jobs import JobRecord, Jobs, JobState
 from raftify.raft.config.secret import generate_secret
 from raftify.raft.wire.problem import ProblemKind
-from tests.objects.processes.effects import errands
-from tests.objects.processes.effects.errands import Errands, runs_in
+from tests.objects.processes import errands
+from tests.objects.processes.errands import Errands, runs_in
 from tests.objects.processes.single import single
 from tests.support.programs import needs_proc
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture

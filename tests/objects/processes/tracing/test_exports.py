@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftify import Client, ConfigError, Node
-from tests.objects.processes.effects.errands import SHORT, Errands
+from tests.objects.processes.errands import SHORT, Errands
 from tests.objects.processes.tracing import program as caller
 from tests.objects.processes.tracing.receivers import Received, receivers
 from tests.objects.processes.tracing.store import Store
@@ -181,13 +181,23 @@ async def test_serve_does_not_start_after_an_exception_of_its_setup(tmp_path: Pa
 def test_a_program_without_opentelemetry_does_not_load_it(tmp_path: Path) -> None:
     source = """
         import sys
-        from raftify import Config, blocking
-        from tests.objects.jobs.test_in_a_cluster import Kiosk
+        from raftify import Config, State, blocking, command, context
+
+        class Kiosk(State):
+            notes: int = 0
+
+            @command
+            def note(self) -> None:
+                self.notes += 1
+
+            @command
+            def note_later(self) -> None:
+                context().schedule(None, Kiosk.note)
 
         me, config = "127.0.0.1:7171", Config(tick_interval=0.01)
         with blocking.Node(Kiosk, address=me, cluster=me, data_dir=".", config=config) as node:
-            node.call(Kiosk.note_later, 0, "a")
-            node.read(lambda kiosk: len(kiosk.events))
+            node.call(Kiosk.note_later)
+            node.read(lambda kiosk: kiosk.notes)
         print("opentelemetry" in sys.modules)
     """
     assert output_of(tmp_path, source) == ["False"]

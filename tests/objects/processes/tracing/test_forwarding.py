@@ -21,7 +21,7 @@ from raftify.objects.tracing import child_tracer, forwarding
 from raftify.objects.tracing.forwarding import AskProvider
 from tests.objects.processes.single import single
 from tests.objects.processes.tracing.store import Store
-from tests.objects.test_tracing import Spans
+from tests.objects.spans import Spans
 
 pytestmark = pytest.mark.real
 
