@@ -79,6 +79,41 @@ class _Count:
     count: int = 0
 
 
+class Repetitions:
+    """Counts equal failures, and decides when the next record is due.
+
+    Args:
+        interval: seconds between two records of an equal failure.
+    """
+
+    def __init__(
+        self, interval: float = _INTERVAL, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._interval = interval
+        self._clock = clock
+        self._counts: dict[Failure, _Count] = {}
+        self._lock = threading.Lock()
+
+    def add(self, failure: Failure, count: int = 1) -> int:
+        """Count `count` occurrences. If a record is due, return all since the last one, else 0."""
+        now = self._clock()
+        with self._lock:
+            entry = self._counts.pop(failure, None) or _Count(now)
+            self._counts[failure] = entry
+            if len(self._counts) > _MAX_FAILURES:
+                del self._counts[next(iter(self._counts))]
+            entry.count += count
+            if now < entry.next_time:
+                return 0
+            self._counts[failure] = _Count(now + self._interval)
+        return entry.count
+
+
+def describe_omitted(count: int) -> str:
+    """Return the end of the message of a record that stands for `count` occurrences."""
+    return f" ({count - 1} repetitions were not logged)" if count > 1 else ""
+
+
 class FailureLog:
     """Limits the records of equal failures.
 
@@ -95,33 +130,19 @@ class FailureLog:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._write = write
-        self._interval = interval
-        self._clock = clock
-        self._counts: dict[Failure, _Count] = {}
-        self._lock = threading.Lock()
+        self._repetitions = Repetitions(interval, clock)
 
     def add(self, failure: Failure, message: str, error: BaseException, count: int = 1) -> None:
         """Count `count` occurrences of `failure`, and write a record if one is due."""
-        now = self._clock()
-        with self._lock:
-            entry = self._counts.pop(failure, None) or _Count(now)
-            self._counts[failure] = entry
-            if len(self._counts) > _MAX_FAILURES:
-                del self._counts[next(iter(self._counts))]
-            entry.count += count
-            if now < entry.next_time:
-                return
-            self._counts[failure] = _Count(now + self._interval)
-        self._write(failure, message, error, entry.count)
+        if total := self._repetitions.add(failure, count):
+            self._write(failure, message, error, total)
 
 
 def write_record(failure: Failure, message: str, error: BaseException, count: int) -> None:
     """Log one error. Its file, line and function are those of the user's code."""
     if not _LOGGER.isEnabledFor(logging.ERROR):
         return
-    message = short_line(message)
-    if count > 1:
-        message += f" ({count - 1} repetitions were not logged)"
+    message = short_line(message) + describe_omitted(count)
     file, line, function, _ = failure.place[-1] if failure.place else Frame("", 0, "")
     # The exception is lent to the handlers with frames that have no variables. It then gets its own
     # frames back, because the test tools show them.

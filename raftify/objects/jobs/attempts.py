@@ -32,19 +32,20 @@ Invariants:
 
 from __future__ import annotations
 
+import logging
 from typing import Final
 
 from msgspec import structs
 
 from raftify.concurrency.wall_clock import is_unset
 from raftify.errors import RaftifyError
-from raftify.errors.failures import with_place
+from raftify.errors.failures import Failure, Repetitions, describe_omitted, with_place
 from raftify.errors.text import short_line
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure, EffectLimits
 from raftify.objects.state.overlay import Overlay
-from raftify.objects.state.transaction import CommandOutcome
+from raftify.objects.state.transaction import CommandOutcome, JobFailure
 from raftify.objects.store.jobs import (
     JobRecord,
     Jobs,
@@ -89,6 +90,21 @@ def has_used_attempts(job: JobRecord) -> bool:
     return job.failures >= MAX_FAILURES if limit is None else job.attempts >= limit
 
 
+def log_job_failure(failure: JobFailure, repetitions: Repetitions, logger: logging.Logger) -> None:
+    """Log the end of a job, unless another job of its function has recently ended in this way."""
+    if failure.then:
+        event = f"has failed in its last attempt (%d), so `{failure.then}` gets an EffectFailure"
+        advice = ""
+    else:
+        event = "has become a dead letter in attempt %d"
+        advice = ". `raftify-cli jobs list` shows all dead letters"
+    if count := repetitions.add(Failure(failure.function, event, ())):
+        # Error trackers group the records by their format, so the function is a part of it.
+        text = f"the job %r of `{failure.function.replace('%', '%%')}` {event}: %s{advice}"
+        error = failure.error + describe_omitted(count)
+        logger.error(text, failure.name, failure.attempts, error)
+
+
 class Attempts:
     """Collects the changes of jobs in one transaction.
 
@@ -124,11 +140,9 @@ class Attempts:
             values["failed_at"] = self.now
         changed = structs.replace(job, **values)
         self.jobs.replace(job, changed)
-        if changed.state is JobState.DEAD:
-            self.outcome.job_failure = (
-                f"the job {job.name!r} of `{job.effect or job.command}` has become a dead letter "
-                f"in attempt {job.attempts}: {changed.error}"
-            )
+        if values.get("state") is JobState.DEAD:
+            failure = JobFailure(job.name, job.effect or job.command, job.attempts, changed.error)
+            self.outcome.job_failures.append(failure)
         return changed
 
     def retry_at(self, attempts: int) -> float:
@@ -208,10 +222,8 @@ class Attempts:
         error = with_place(error, place)
         try:
             if self.pass_failure(job, text_for_command):
-                self.outcome.job_failure = self.outcome.job_failure or (
-                    f"the job {job.name!r} of `{job.effect}` has failed in its last attempt, so "
-                    f"`{job.command}` gets an EffectFailure: {error}"
-                )
+                failure = JobFailure(job.name, job.effect, job.attempts, error, then=job.command)
+                self.outcome.job_failures.append(failure)
                 return
         except RaftifyError as other:
             error = short_line(f"{error}; {other}")

@@ -52,7 +52,7 @@ def test_the_counts_need_limited_memory() -> None:
     log = FailureLog(lambda *_: None)
     for number in range(2 * failures._MAX_FAILURES):
         log.add(Failure(str(number), "OSError", ()), "", OSError())
-    assert len(log._counts) == failures._MAX_FAILURES
+    assert len(log._repetitions._counts) == failures._MAX_FAILURES
 
 
 def test_a_record_has_no_variables_and_few_frames(caplog: pytest.LogCaptureFixture) -> None:
