@@ -24,7 +24,7 @@ from tests.support.states import Members, all_records, replicated
 
 @effect(attempts=2)
 async def mail_parcel(address: str) -> str:
-    await asyncio.sleep(0.1)
+    await asyncio.sleep(3600 if address == "far away" else 0.1)
     if not address:
         raise ConnectionError("no address")
     return "sent"
@@ -53,6 +53,10 @@ class Post(State):
 
     @command
     def broken(self) -> None:
+        raise KeyError("missing")
+
+    @command(raises=(KeyError,))
+    def refuse(self) -> None:
         raise KeyError("missing")
 
     @query
@@ -138,6 +142,26 @@ async def test_reads_and_failures(members: Members, spans: Spans) -> None:
     assert failed.status.description == "KeyError: 'missing'"
     assert 'raise KeyError("missing")' in failed.events[0].attributes["exception.stacktrace"]
     assert spans.named("call Post.broken")[0].attributes["error.type"] == "CommandFailed"
+
+
+@replicated(Post, 1)
+async def test_a_declared_exception_is_an_error_only_for_the_caller(
+    members: Members, spans: Spans
+) -> None:
+    with pytest.raises(KeyError):
+        await members.call(await members.cluster.leader(), Post.refuse)
+    (span,) = spans.named("command Post.refuse")
+    assert (span.status.is_ok, span.events) == (True, ())
+    assert spans.named("call Post.refuse")[0].attributes["error.type"] == "KeyError"
+
+
+@replicated(Post, 1)
+async def test_the_span_of_a_hanging_effect_has_the_timeout(members: Members, spans: Spans) -> None:
+    await members.call(await members.cluster.leader(), Post.send, "far away")
+    await members.cluster.until(lambda: bool(spans.named("effect mail_parcel")), 100)
+    (span,) = spans.named("effect mail_parcel")
+    assert span.status.description.startswith("TimeoutError: no result after")
+    assert "far away" in span.events[0].attributes["exception.stacktrace"]
 
 
 @replicated(Post)

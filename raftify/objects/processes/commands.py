@@ -242,20 +242,22 @@ class ChildRunner:
         ending = await child.end()
         if is_lost:
             if not ending.is_orphan:  # otherwise the template has logged its end
-                self._blame([] if job is None else job.job.requests, child.position, ending)
+                self._blame([] if job is None else job.job.requests, child, ending)
             if job is self._job:
                 self._cancel_job()
         elif self._abandoned is not None:
             problem, request = self._abandoned
             self._abandoned = None
-            request.failure = with_place(request.failure, ending.log(problem, timeout=problem))
+            place = child.log_end(ending, problem, timeout=problem)
+            request.failure = with_place(request.failure, place)
         with suppress(StorageError):  # the store is closed, or is being replaced
             self._replica.clear_dead_readers()
 
-    def _blame(self, requests: list[Request], position: int, ending: Ending) -> None:
+    def _blame(self, requests: list[Request], child: Child, ending: Ending) -> None:
         """Log the end of a child, and let its running request fail."""
+        position = child.position
         if not 0 <= position < len(requests) or requests[position].failure:
-            ending.log("the commands")
+            child.log_end(ending, "the commands")
             return
         request = requests[position]
         method = self._definition.commands.get(session_and_command(request)[1])
@@ -264,7 +266,7 @@ class ChildRunner:
             f"the process of {label} has ended with {ending.cause}, so the command had no effect. "
             "See the leader's log"
         )
-        request.failure = with_place(failure, ending.log(label))
+        request.failure = with_place(failure, child.log_end(ending, label))
         self._delay = 0.0
 
 

@@ -393,7 +393,7 @@ class _EffectChild:
         finally:
             self._stop()
         ending = await process.end()
-        self._end_calls(ending, process.position, has_crashed=has_crashed)
+        self._end_calls(process, ending, has_crashed=has_crashed)
 
     def _stop(self) -> None:
         """Let `serve` kill the process."""
@@ -450,24 +450,24 @@ class _EffectChild:
         if self.is_finished or (has_late_call and not has_timely_call):
             self._stop()
 
-    def _end_calls(self, ending: Ending, position: int, *, has_crashed: bool) -> None:
+    def _end_calls(self, child: Child, ending: Ending, *, has_crashed: bool) -> None:
         """Log why the process has ended with open attempts, and end these attempts."""
         if not has_crashed and all(call.has_timed_out for call in self._calls.values()):
             return
-        begun = [call for number, call in self._calls.items() if number <= position]
+        begun = [call for number, call in self._calls.items() if number <= child.position]
         if ending.is_orphan:
             for call in begun:
                 call.interrupt(f"its process has ended with {ending.cause}", Interruption.ORPHANED)
             return
         label = f"the effect {self._effect}"
         if has_crashed:
-            place = ending.log(label)
+            place = child.log_end(ending, label)
             event = f"has lost its process, which has ended with {ending.cause}"
             error = f"its process has ended with {ending.cause}"
             advice = "See the leader's log"
         else:
             event = f"{self._exceeded}, and has blocked its process"
-            place = ending.log(label, timeout=f"{label} {event}")
+            place = child.log_end(ending, label, timeout=f"{label} {event}")
             error = f"no result after {self._timeout:g} s, because its process was blocked"
             advice = "A blocking call needs `def` instead of `async def`, and must release the GIL"
         self._warn(problem_of_effect(self._effect, f"{event}: see the member's log"))

@@ -40,7 +40,7 @@ from raftify.errors.failures import Failure, FailureLog, Failures
 from raftify.errors.tracebacks import ErrorCopy, safe_text
 from raftify.objects.processes.channel import frame, receive
 from raftify.objects.tracing.child import forward_spans
-from raftify.objects.tracing.forwarding import ChildSpans, SpanMessage
+from raftify.objects.tracing.forwarding import ChildSpans, EndOfChild, SpanMessage
 from raftify.objects.tracing.spans import current_context, inside_span
 
 T = TypeVar("T")
@@ -139,11 +139,16 @@ class ChildLogs:
         self._paid_at = 0.0
         self._lock = threading.Lock()
 
-    def connect(self) -> socket.socket:
+    def connect(self, end_of_child: EndOfChild | None = None) -> socket.socket:
         """Return the socket for a new child, or raise OSError. The caller closes the socket."""
+        if end_of_child is None:
+            end_of_child = EndOfChild()
+            end_of_child.is_final.set()
         ours, theirs = socket.socketpair()
         ours.settimeout(None)  # the program can have set a default
-        thread = threading.Thread(target=self._serve, args=[ours], name="raftify-logs", daemon=True)
+        thread = threading.Thread(
+            target=self._serve, args=[ours, end_of_child], name="raftify-logs", daemon=True
+        )
         self._threads[thread] = ours
         try:
             thread.start()
@@ -166,7 +171,7 @@ class ChildLogs:
                 with suppress(OSError):
                     end.shutdown(socket.SHUT_RDWR)
 
-    def _serve(self, end: socket.socket) -> None:
+    def _serve(self, end: socket.socket, end_of_child: EndOfChild) -> None:
         spans = ChildSpans()
         try:
             with end, suppress(EOFError, OSError, MsgspecError, RecursionError):
@@ -184,7 +189,7 @@ class ChildLogs:
                         end.sendall(frame(answer))
                     self._pause(time.thread_time() - start)
         finally:
-            spans.close()
+            spans.close(end_of_child)
             del self._threads[threading.current_thread()]
 
     def _pause(self, cpu_seconds: float) -> None:

@@ -431,20 +431,20 @@ class _ChildReadRunner:
         position = child.position
         if verdict is not None:
             read, error, problem = verdict
-            place = ending.log(read.label, timeout=problem)
+            place = child.log_end(ending, read.label, timeout=problem)
             self._blame(group, read, add_place(error, place), problem)
         elif ending.is_orphan:
             self._return_unanswered(group, IDLE)
         elif self._answered <= position < len(self._sent):
             read = self._sent[position]
-            place = ending.log(read.label)
+            place = child.log_end(ending, read.label)
             problem = f"the process of {read.label} has ended with {ending.cause}"
             error = QueryFailed(f"{problem}: see the member's log")
             self._blame(group, read, add_place(error, place), problem)
         elif self._has_replied:
             self._return_unanswered(group, IDLE)
         else:  # a repetition would fork one child after the other
-            ending.log("the queries")
+            child.log_end(ending, "the queries")
             self._fail_job(group, self._children.refuse(f"it has ended with {ending.cause}"))
         self._end_job()
 

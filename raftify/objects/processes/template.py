@@ -64,7 +64,7 @@ from raftify.concurrency.subprocesses import ClassReference
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable, ConfigError
 from raftify.errors.failures import log_stack
-from raftify.errors.tracebacks import parse_stack
+from raftify.errors.tracebacks import build_traceback, from_user_code, parse_stack
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.code import ClassCode, EffectCode
@@ -73,6 +73,7 @@ from raftify.objects.processes.memory import memory_limit
 from raftify.objects.state.globals import settings_of
 from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.store.replica import Replica
+from raftify.objects.tracing.forwarding import EndOfChild
 from raftify.objects.tracing.spans import may_trace
 from raftify.raft.config.protection import SECRET_VARIABLES
 from raftify.raft.wire.problem import Problem, ProblemKind
@@ -172,36 +173,22 @@ class Ending(Struct):
             return f"the signal {signal.Signals(-self.code).name}"
         return f"the exit code {self.code}"
 
-    def log(self, label: str, *, timeout: str = "") -> str:
-        """Log one error with the stack. Its repetitions are limited (`errors/failures.py`).
-
-        Args:
-            label: names the function that was running, such as "Shop.buy" or "the effect charge".
-            timeout: the message if the member has killed the child after a time limit.
-
-        Returns:
-            The place in the user's code, such as "shop.py:12", or "".
-        """
-        error: OSError = TimeoutError(timeout)
-        if not timeout:
-            error = ChildProcessError(f"the process of {label} has ended with {self.cause}")
-            if self.stack.startswith("Traceback"):  # an exception outside of the user's code
-                error.add_note(self.stack.splitlines()[-1])
-        return log_stack(label, error, parse_stack(self.stack))
-
 
 class Child:
-    """A child process. Call `end` or `close`, also if the process has ended by itself.
+    """A child process. Call `close` in any case, also if the process has ended by itself.
 
     Attributes:
         channel: the socket to the child. `receive` raises after the end of the child.
     """
 
-    def __init__(self, pid: int, channel: Channel, control: Channel, shared: memoryview) -> None:
+    def __init__(
+        self, pid: int, channel: Channel, control: Channel, shared: memoryview, end: EndOfChild
+    ) -> None:
         self.pid = pid
         self.channel = channel
         self._control = control
         self._shared = shared
+        self._end = end
 
     @property
     def position(self) -> int:
@@ -215,16 +202,44 @@ class Child:
             # asyncio would then discard the answer.
             self._control.end_output()
             async with asyncio.timeout(_ANSWER_TIMEOUT):
-                return msgpack.decode(await self._control.receive(), type=Ending)
+                ending = msgpack.decode(await self._control.receive(), type=Ending)
         except TimeoutError:  # even SIGKILL does not end a process that waits for a broken disk
-            return Ending(-signal.SIGKILL)
+            ending = Ending(-signal.SIGKILL)
         except (EOFError, OSError):
-            return Ending(-signal.SIGKILL, is_orphan=True)
+            ending = Ending(-signal.SIGKILL, is_orphan=True)
         finally:
-            self.close()
+            self._disconnect()
+        self._end.error = ChildProcessError(f"the process has ended with {ending.cause}")
+        return ending
+
+    def log_end(self, ending: Ending, label: str, *, timeout: str = "") -> str:
+        """Log one error with the stack. Its repetitions are limited (`errors/failures.py`).
+
+        The open spans of the child get the same error.
+
+        Args:
+            label: names the function that was running, such as "Shop.buy" or "the effect charge".
+            timeout: the message if the member has killed the child after a time limit.
+
+        Returns:
+            The place in the user's code, such as "shop.py:12", or "".
+        """
+        error: OSError = TimeoutError(timeout)
+        if not timeout:
+            error = ChildProcessError(f"the process of {label} has ended with {ending.cause}")
+            if ending.stack.startswith("Traceback"):  # an exception outside of the user's code
+                error.add_note(ending.stack.splitlines()[-1])
+        stack = parse_stack(ending.stack)
+        place = log_stack(label, error, stack)
+        self._end.error = error.with_traceback(build_traceback(from_user_code(stack)))
+        return place
 
     def close(self) -> None:
-        """Let the template kill the child, and do not wait for that."""
+        """Let the template kill the child, and do not wait for that. Its open spans then end."""
+        self._disconnect()
+        self._end.is_final.set()
+
+    def _disconnect(self) -> None:
         # A fork of the program can have a copy of the socket, so closing is not sufficient.
         self._control.end_output()
         self._control.close()
@@ -399,6 +414,7 @@ class Template:
 
     async def _fork(self, kind: ChildKind) -> Child:
         assert self._socket is not None
+        end = EndOfChild()
         with ExitStack() as on_error:
             with ExitStack() as descriptors:
                 our_channel, their_channel = map(descriptors.enter_context, socket.socketpair())
@@ -408,9 +424,9 @@ class Template:
                 shared = memoryview(mmap.mmap(file.fileno(), 0)).cast("q")
                 shared[0] = IDLE
                 theirs = [their_channel.fileno(), their_control.fileno(), file.fileno()]
-                theirs.append(descriptors.enter_context(self._logs.connect()).fileno())
+                theirs.append(descriptors.enter_context(self._logs.connect(end)).fileno())
                 if may_trace():
-                    theirs.append(descriptors.enter_context(self._spans.connect()).fileno())
+                    theirs.append(descriptors.enter_context(self._spans.connect(end)).fileno())
                 socket.send_fds(self._socket, [kind.value], theirs)
                 control = await Channel.open(our_control)
                 on_error.callback(control.close)
@@ -423,7 +439,7 @@ class Template:
                 raise OSError(forked.errno, os.strerror(forked.errno))
             on_error.pop_all()
         self._pids = {forked.pid, *filter(_exists, self._pids)}
-        return Child(forked.pid, channel, control, shared)
+        return Child(forked.pid, channel, control, shared, end)
 
     async def close(self) -> None:
         """End the template and its children. `fork` then raises CodeUnavailable."""

@@ -9,7 +9,8 @@ and exporters then apply, as for code on a thread.
 For example, an effect starts a span for an HTTP request. The child sends `StartSpan`, and waits for
 the ids, which it needs for the header `traceparent`. It sends the status code as a `ChangeSpan`,
 without waiting. Then the effect hangs, and the child is killed. The member ends the open spans of
-that child with an error.
+that child with the exception and the stack that it logs. It learns them only after the socket has
+closed, so the spans wait for `EndOfChild`.
 
 Invariants:
 
@@ -20,11 +21,14 @@ Invariants:
 
 from __future__ import annotations
 
+import threading
+import time
 from typing import TYPE_CHECKING, Any, Final, Literal, Protocol, TypeVar
 
 from msgspec import Struct
 
 from raftify.objects.tracing.spans import (
+    OpenSpan,
     decode_context,
     encode_context,
     global_provider,
@@ -39,6 +43,8 @@ T = TypeVar("T")
 
 #: The user's code can start spans and never end them.
 _MAX_OPEN_SPANS: Final = 4096
+#: Seconds for which the open spans of an ended child wait for the cause.
+_CAUSE_TIMEOUT: Final = 15.0
 
 #: The name, the version and the schema URL of a tracer.
 TracerName = tuple[str, str | None, str | None]
@@ -91,6 +97,18 @@ class MemberSocket(Protocol):
     def ask(self, message: AskProvider | StartSpan, default: T) -> T: ...
 
 
+class EndOfChild:
+    """Passes the cause of a child's end from the event loop to the thread that has its spans.
+
+    Attributes:
+        error: the cause, with the stack of the child. It does not change after `is_final` is set.
+    """
+
+    def __init__(self) -> None:
+        self.error: BaseException = ChildProcessError("the member has ended the process")
+        self.is_final = threading.Event()
+
+
 class ChildSpans:
     """The open spans of one child, in the member."""
 
@@ -113,11 +131,13 @@ class ChildSpans:
                 self._change(message)
         return answer
 
-    def close(self) -> None:
-        """End the open spans. Call this after the end of the child."""
+    def close(self, end: EndOfChild) -> None:
+        """End the open spans. Call this after the end of the child. It waits for the cause."""
+        now = time.time_ns()
+        if self._spans:
+            end.is_final.wait(_CAUSE_TIMEOUT)
         while self._spans:
-            reason = "the process has ended, for example after a crash or a time limit"
-            self._give_up(next(reversed(self._spans)), reason)
+            OpenSpan(self._spans.popitem()[1], depth=0).end(end.error, now)
 
     def _start(self, message: StartSpan) -> NewSpan:
         if (provider := global_provider()) is None:

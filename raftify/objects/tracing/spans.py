@@ -35,6 +35,7 @@ import inspect
 import re
 import struct
 import sys
+import threading
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from functools import lru_cache
@@ -143,20 +144,35 @@ def logging_errors() -> Iterator[None]:
 
 
 class OpenSpan:
-    """A span of raftify. The end of its `with` block ends it, and records an exception."""
+    """A span of raftify. The end of its `with` block ends it, and records an exception.
+
+    Attributes:
+        is_result: returns True for an exception that is no failure, so the span is no error.
+    """
 
     def __init__(self, span: Span, depth: int) -> None:
         self._span = span
         self._depth = depth
+        self._claim = threading.Lock()
+        self.is_result: Callable[[BaseException], bool] = lambda _: False
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        if error is not None:
+        if self.claim():
+            self.end(error)
+
+    def claim(self) -> bool:
+        """Return True for the first caller, which must then call `end`. Any thread can call it."""
+        return self._claim.acquire(blocking=False)
+
+    def end(self, error: BaseException | None, time: int | None = None) -> None:
+        """End the span, and record `error`. `time` is in nanoseconds since the Unix epoch."""
+        if error is not None and not self.is_result(error):
             self.record(error)
         with logging_errors():
-            self._span.end()
+            self._span.end(time)
 
     def record(self, error: BaseException) -> None:
         """Mark the span as failed with `error`."""

@@ -51,8 +51,14 @@ async def test_spans_survive_a_crash_and_do_not_wait_for_a_log_handler(
             await node.call(Store.crash)
         with pytest.raises(QueryFailed):
             await node.read(Store.crash_in_query)
+        with pytest.raises(CommandFailed):
+            await node.call(Store.hang)
     for name in ("command Store.crash", "query Store.crash_in_query"):
-        assert spans.named(name)[0].status.description.startswith("the process has ended")
+        cause = f"the process of {name.split()[1]} has ended with the exit code 3"
+        assert spans.named(name)[0].status.description == f"ChildProcessError: {cause}"
+    (hung,) = spans.named("command Store.hang")
+    assert "Store.hang has exceeded its time limit" in hung.status.description
+    assert "time.sleep(0.01)" in hung.events[0].attributes["exception.stacktrace"]
     assert spans.named("command Store.step")[0].status.is_ok
 
 
