@@ -33,6 +33,7 @@ module: it reads pages of records.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -192,6 +193,7 @@ async def report_jobs(
     """
     replica = raft.state_machine()
     _publish(replica, _Summary(0, 0, Counter(), Pauses(), ""), is_leader=False)
+    pauses = Pauses()
     while True:
         if replica.has_used_jobs or definition.periods:
             is_leader = raft.is_leader()
@@ -199,7 +201,21 @@ async def report_jobs(
             with suppress(RaftifyError):  # the next count tries again
                 summary = await read(partial(_summarize, definition, now))
                 _publish(replica, summary, is_leader=is_leader)
+                if is_leader:
+                    _log_ended_pauses(pauses, summary.pauses)
+                pauses = summary.pauses
         await asyncio.sleep(_INTERVAL)
+
+
+def _log_ended_pauses(before: Pauses, after: Pauses) -> None:
+    """Name each function whose pause has ended. One problem covers all paused functions."""
+    logger = logging.getLogger("raftify")
+    for name in before.functions:
+        if name not in after.functions:
+            logger.info("an operator has ended the pause of the jobs of `%s`", name)
+    for name in before.backoffs:
+        if name not in after.backoffs:
+            logger.info("the timers of `%s` are no longer paused for a failure", name)
 
 
 def _summarize(definition: Definition, now: tuple[float, float] | None, view: Reader) -> _Summary:
