@@ -78,7 +78,7 @@ async def _hang_the_only_place(cluster: Cluster, end: float) -> None:
 BUGS = {
     "query-holds-gil": Bug("search", partial(_keep_reading, Shop.search), has_jobs=False),
     "query-is-killed": Bug("export", partial(_keep_reading, Shop.export), has_jobs=False),
-    "effect-blocks": Bug("fetch_rates", partial(_keep_scheduling, Shop.start_fetch)),
+    "effect-blocks": Bug("load_rates", partial(_keep_scheduling, Shop.start_fetch)),
     "effect-is-killed": Bug("make_thumbnail", partial(_keep_scheduling, Shop.start_thumbnail)),
     "endless-timers": Bug("expire", _start_endless_timers),
     "effect-hangs": Bug("print_label", _hang_the_only_place),
