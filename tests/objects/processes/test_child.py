@@ -17,6 +17,8 @@ import pytest_asyncio
 from raftify import CommandFailed, Node
 from raftify.errors import CodeUnavailable
 from raftify.objects.jobs.attempts import MAX_UNFINISHED
+from raftify.objects.jobs.interventions import Operate
+from raftify.objects.jobs.operation import operate_request
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.commands import ChildRunner
 from raftify.objects.processes.template import ChildKind, Template
@@ -267,6 +269,8 @@ async def test_calls_without_a_template_cause_no_further_starts(
         while len(times) < 2:
             with pytest.raises(CodeUnavailable, match="no memory"):
                 await node.call(Hazards.add)
+        with pytest.raises(CodeUnavailable, match="no memory"):
+            await node.raft.request(operate_request(Operate("pause")))
     assert times[1] - times[0] >= 0.24
     await until(lambda: replica.can_lead, 60)
     await node.call(Hazards.add)
