@@ -10,7 +10,7 @@ import time
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftify import command, context, effect, query
+from raftify import EffectFailure, command, context, effect, query
 from raftify.objects.processes import template
 from tests.objects.processes.ledger import Ledger
 
@@ -53,9 +53,15 @@ def harm_outside(harm: Harm) -> int:
     return harm.run()
 
 
+@effect(timeout=120, attempts=1)
+def harm_once(harm: Harm) -> int:
+    return harm.run()
+
+
 class Harms(Ledger):
     commands: int = 0
     effects: int = 0
+    outcome: str = ""
 
     @command(time_limit=120)
     def harm(self, harm: Harm) -> int:
@@ -75,6 +81,19 @@ class Harms(Ledger):
     @command
     def count_effect(self, _mebibytes: int) -> None:
         self.effects += 1
+
+    @command
+    def schedule_once(self, harm: Harm) -> None:
+        self.outcome = ""
+        context().schedule(None, harm_once, harm).then(Harms.store_outcome)
+
+    @command
+    def store_outcome(self, outcome: int | EffectFailure) -> None:
+        self.outcome = outcome.error if isinstance(outcome, EffectFailure) else "done"
+
+    @query
+    def last_outcome(self) -> str:
+        return self.outcome
 
     @query
     def counts(self) -> tuple[int, int]:

@@ -119,6 +119,23 @@ async def test_a_command_can_use_most_of_the_budget_and_fails_alone_beyond_it(
     assert await member.client.call(Harms.harm, Harm(name)) == count + 1
 
 
+async def test_an_effect_fails_alone_beyond_the_budget(member: Running, tmp_path: Path) -> None:
+    async def outcome_of(harm: Harm) -> str:
+        await member.client.call(Harms.schedule_once, harm)
+        async with asyncio.timeout(TIMEOUT):
+            while not (outcome := await member.client.read(Harms.last_outcome)):  # noqa: ASYNC110
+                await asyncio.sleep(0.02)
+        return outcome
+
+    name = str(tmp_path / "effect")
+    processes = await member.client.call(Harms.processes)
+    assert "too much memory" in await outcome_of(Harm(name, BUDGET_MIB + 20))
+    assert "the effect harm_once" in str((await member.client.raft.metrics()).problems)
+    (tmp_path / "end").touch()
+    assert await outcome_of(Harm(name)) == "done"
+    assert await member.client.call(Harms.processes) == processes
+
+
 async def test_the_memory_of_a_program_counts_for_its_child(
     member: Running, tmp_path: Path
 ) -> None:
