@@ -25,6 +25,7 @@ Invariants:
 - On Linux, the template inherits the programs of an ended child, and removes their zombies. A
   program that has started a new session or process group is not killed.
 - All these processes ignore SIGINT, SIGTERM and SIGHUP, so they run until the member has stopped.
+  The forks and the programs that the code of the class starts do not ignore them.
 - They end with the member. On Linux, the kernel kills each of them when its parent ends
   (PR_SET_PDEATHSIG). On other systems, the template sees that the member's socket is closed. It
   then kills its children, and exits.
@@ -49,6 +50,7 @@ import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final, NoReturn
 
@@ -145,7 +147,7 @@ def _prepare_forks() -> None:
     # The member has blocked these signals, so none arrives before this point. They get an empty
     # handler, because SIG_IGN would be passed on to the programs that a command starts.
     for name in STOP_SIGNALS:
-        signal.signal(signal.Signals[name], lambda *_: None)
+        signal.signal(signal.Signals[name], _ignore_signal)
         signal.siginterrupt(signal.Signals[name], False)  # noqa: FBT003 - positional only
     signal.signal(signal.SIGUSR2, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -156,6 +158,29 @@ def _prepare_forks() -> None:
         sys.breakpointhook = _refuse_breakpoint
     tune_interpreter()
     gc.freeze()  # a collection in a child would copy the shared pages
+
+
+def _ignore_signal(_number: int, _frame: object) -> None:
+    pass
+
+
+def _let_signals_end_forks() -> None:
+    """Give the forks of this child the default actions for the stop signals.
+
+    The end of `with multiprocessing.Pool()` sends SIGTERM to its forks, and waits for their end.
+    """
+    numbers = [signal.Signals[name] for name in STOP_SIGNALS]
+    unblock = partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, numbers)
+
+    def reset() -> None:
+        for number in numbers:
+            if signal.getsignal(number) is _ignore_signal:
+                signal.signal(number, signal.SIG_DFL)
+        unblock()
+
+    # The signals are blocked during the fork, because one can arrive before `reset`.
+    block = partial(signal.pthread_sigmask, signal.SIG_BLOCK, numbers)
+    os.register_at_fork(before=block, after_in_parent=unblock, after_in_child=reset)
 
 
 def _refuse_breakpoint(*_args: object, **_options: object) -> NoReturn:
@@ -341,6 +366,7 @@ class _Children:
             _end_with_template(pipe)
             # If the template has ended before that call, no signal would end this child.
             if os.getppid() == template:
+                _let_signals_end_forks()
                 self._set_up(child.kind, logs)
                 self._limit_child(child.kind)
                 for reseed in self._reseeders:
