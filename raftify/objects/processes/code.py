@@ -34,6 +34,7 @@ from raftify.errors import ConfigError
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.globals import (
     NODE,
+    UNREAD_QUEUE,
     find_shared_global,
     names_in_commands,
     settings_of,
@@ -149,11 +150,23 @@ class EffectCode(Struct, array_like=True):
     """What two processes compare to find out whether an effect behaves the same in both.
 
     Attributes:
-        settings: the result of `settings_of_effect`.
+        settings, flags: the result of `settings_of_effect`.
     """
 
     module: str
     settings: dict[str, bytes]
+    flags: dict[str, dict[str, bool]] = {}
+
+    def advice(self, expected: EffectCode) -> str:
+        """Return a possible cause of a failed attempt in this process, or ""."""
+        for name, flags in self.flags.items():
+            if expected.flags.get(name, flags) != flags:
+                return (
+                    f"The program has opened {name} only in its own process. "
+                    "If the effect needs that, open it in `child_setup`, or in a function with "
+                    "`functools.cache`"
+                )
+        return ""
 
     def check(self, effect: str, expected: EffectCode) -> None:
         """Raise ConfigError if this process lacks objects that the effect has in the member."""
@@ -165,7 +178,14 @@ class EffectCode(Struct, array_like=True):
                     "no node. Pass the data as arguments and the result with `then`, or create a "
                     "`Client` in the effect"
                 )
-            if in_member != digest:
+            if expected.settings.get(name) == UNREAD_QUEUE:
+                raise ConfigError(
+                    f"the effect {effect} fills the queue {name.rpartition('.')[0]}, but it runs "
+                    "in a child process, in which no code reads that queue. Pass the result with "
+                    "`then`, and follow the state with a watch"
+                )
+            # Only the member knows whether `child_setup` reads a queue.
+            if digest not in (in_member, UNREAD_QUEUE):
                 raise ConfigError(
                     f"the effect {effect} reads {name}, which the running program has changed. An "
                     "effect runs in a child process, which has only the values from the import. "
@@ -179,8 +199,8 @@ def code_of_effect(
 ) -> EffectCode:
     """Describe an effect of this process. Only the member needs `setup`, its `child_setup`."""
     function = EFFECTS[effect]
-    settings = settings_of_effect(definition, function, setup)
-    return EffectCode(function._function.__module__, settings)
+    settings, flags = settings_of_effect(definition, function, setup)
+    return EffectCode(function._function.__module__, settings, flags)
 
 
 def check_effects(definition: Definition, expected: dict[str, EffectCode]) -> None:

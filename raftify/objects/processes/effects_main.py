@@ -48,6 +48,8 @@ _CLOSED_CONNECTIONS: Final = (
     "a function with `functools.cache`"
 )
 
+_logger: Final = logging.getLogger("raftify")
+
 
 class Setup(Struct):
     """The first message.
@@ -170,7 +172,10 @@ class _Server:
         self._member = member
         self._setup = setup
         self._has_closed_connections = has_closed_connections
-        background = BackgroundTasks(logging.getLogger("raftify"))
+        #: A possible cause of failures, from the last comparison with the member, or "".
+        self._advice = ""
+        self._has_logged_advice = False
+        background = BackgroundTasks(_logger)
         create_thread = partial(ThreadWorker, EFFECT_THREAD, computes=False)
         self._runs = EffectRuns(definition, create_thread, background)
         #: The tasks whose attempts have not ended, by their numbers.
@@ -213,6 +218,7 @@ class _Server:
             log_failure(f"the effect {effect}", error, self._refusal)
         else:
             self._refusal = ""
+            self._advice = self._code.advice(expected)
 
     async def _run(self, start: Start) -> None:
         job = start.job
@@ -232,6 +238,11 @@ class _Server:
         if self._refusal:
             return EndEffect(job.name, job.key, job.attempts, error=self._refusal)
         end = await self._runs.attempt(job, start.context())
-        if end.error and self._has_closed_connections:
+        if end.error and self._advice:
+            end.error += f". {self._advice}"
+            if not self._has_logged_advice:
+                self._has_logged_advice = True
+                _logger.warning("the effect %s has failed. %s", job.effect, self._advice)
+        elif end.error and self._has_closed_connections:
             end.error += f". {_CLOSED_CONNECTIONS}"
         return end

@@ -18,8 +18,10 @@ Ordinary modules also have globals that differ without harm, so these are not co
   presence counts, so a client that replaces None is a difference;
 - the globals of libraries.
 
-`settings_of_effect` does the same for one effect. It also finds the program's node, and a global
-that only `main` creates.
+`settings_of_effect` does the same for one effect. It also finds the program's node, a global that
+only `main` creates, and a queue that only the member would read. It also notes which clients and
+pools are open. That is no difference, because many of them connect at their first use. But it can
+explain a failed attempt.
 
 Second, each child would continue a random generator of the template at the same point. After the
 replacement of a child, ids would repeat. So each child calls the results of `find_reseeders`. A
@@ -38,11 +40,13 @@ Invariants:
 from __future__ import annotations
 
 import argparse
+import asyncio
 import builtins
 import dis
 import gc
 import inspect
 import os
+import queue
 import random
 import re
 import site
@@ -63,6 +67,7 @@ from types import (
     BuiltinMethodType,
     CodeType,
     FunctionType,
+    GetSetDescriptorType,
     MappingProxyType,
     MemberDescriptorType,
     MethodType,
@@ -98,6 +103,11 @@ _LIBRARY_DIRECTORIES: Final = frozenset({"site-packages", "dist-packages"})
 _MISSING: Final = object()
 #: In the settings of an effect, this replaces the hash of a node, which no child process can use.
 NODE: Final = b"node"
+#: The same for a queue that the effect only fills. Its reader would be in another process.
+UNREAD_QUEUE: Final = b"queue"
+_QUEUES: Final = (queue.Queue, queue.SimpleQueue, asyncio.Queue)
+#: The names of the flags in which pools and clients note that they are open, such as `_opened`.
+_OPEN_FLAGS: Final = re.compile("open|closed|connected|initialized|started")
 #: In the settings of an effect, the value of a global that does not exist.
 _UNDEFINED: Final = "an undefined global"
 
@@ -160,20 +170,42 @@ def settings_of_effect(
     definition: Definition,
     effect: EffectFunction[..., Any, Any],
     setup: Callable[[], object] | None = None,
-) -> dict[str, bytes]:
+) -> tuple[dict[str, bytes], dict[str, dict[str, bool]]]:
     """Like `settings_of`, for one effect. Each effect has another process, and so other globals.
 
     Args:
         setup: the `child_setup`. The globals that it assigns are omitted, because the child of the
             effect gets them from it.
+
+    Returns:
+        The settings, and for each object that the effect uses, the flags that say if it is open.
     """
     search = _EffectSearch(definition, effect)
     search.run()
+    reachable = {**search._values}
     if setup is not None:
         of_setup = _EffectSearch(definition, setup)
         of_setup.run()
         search._values = of_setup.unchanged(search._values)
-    return search.digests()
+        reachable |= of_setup._values
+    read = {id(v) for name, v in reachable.items() if not name.endswith((".put", ".put_nowait"))}
+    settings = search.digests()
+    flags = {}
+    for name in settings:
+        value = search._values[name]
+        if _is_a(value, _QUEUES) and id(value) not in read:
+            settings[name] = UNREAD_QUEUE
+        elif found := _open_flags(value):
+            # The name ends with the method that the effect calls, if it calls one.
+            owner, _, last = name.rpartition(".")
+            flags[name if _attribute(value, last) is _MISSING else owner] = found
+    return settings, flags
+
+
+def _open_flags(value: object) -> dict[str, bool]:
+    names = [name for name in _names_in(value) if type(name) is str and _OPEN_FLAGS.search(name)]
+    found = {name: _attribute(value, name) for name in names}
+    return {name: flag for name, flag in found.items() if type(flag) is bool}
 
 
 def find_shared_global(
@@ -623,7 +655,11 @@ def _attribute(value: object, name: str) -> object:
 def _names_in(instance: object) -> list[str]:
     """Return the names of the attributes that an instance stores, without running its code."""
     names = [name for base in type(instance).__mro__ for name in vars(base).get("__slots__", ())]
-    with suppress(AttributeError):
+    # A lazy proxy can define `__dict__` as a property.
+    declared = [
+        vars(base)["__dict__"] for base in type(instance).__mro__ if "__dict__" in vars(base)
+    ]
+    if declared and _is_a(declared[0], (GetSetDescriptorType, MemberDescriptorType)):
         names += object.__getattribute__(instance, "__dict__")
     return names
 

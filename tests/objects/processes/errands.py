@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import multiprocessing
 import os
 import signal
 import time
@@ -16,6 +17,21 @@ from raftify import Client, EffectFailure, State, Table, command, context, effec
 SHORT = 0.3
 #: A program assigns this in its lifespan.
 SETTING = "hello"
+
+
+class Pool:
+    """Like the pool of a database driver, which a program opens in its lifespan."""
+
+    def __init__(self) -> None:
+        self._opened = False
+
+    def execute(self) -> str:
+        if not self._opened:
+            raise RuntimeError("the pool is not open")
+        return "done"
+
+
+POOL = Pool()
 
 
 def note_run(log: str) -> int:
@@ -93,6 +109,21 @@ def single_errand(action: str, log: str) -> str:
 @effect(attempts=1)
 def read_setting(_action: str, _log: str) -> str:
     return SETTING
+
+
+@effect(attempts=1)
+def use_pool(_action: str, _log: str) -> str:
+    return POOL.execute()
+
+
+@effect(attempts=1, timeout=60)
+def end_a_fork(_action: str, _log: str) -> str:
+    """The end of `with multiprocessing.Pool()` does the same."""
+    process = multiprocessing.get_context("fork").Process(target=time.sleep, args=[20])
+    process.start()
+    process.terminate()
+    process.join()
+    return f"exit code {process.exitcode}"
 
 
 @effect(attempts=1)

@@ -8,6 +8,7 @@ import logging
 import os
 import signal
 from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from raftify.raft.wire.problem import ProblemKind
 from tests.objects.processes import errands
 from tests.objects.processes.errands import Errands, runs_in
 from tests.objects.processes.single import single
+from tests.support.ports import free_address
 from tests.support.programs import needs_proc
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
@@ -286,6 +288,49 @@ async def test_a_global_that_the_program_assigns_after_the_start_fails_the_attem
             errands.read_setting
         )
     assert await agency.run(errands.read_setting) == "hello"
+
+
+async def test_the_error_names_a_pool_that_only_the_member_has_opened(
+    agency: Agency, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(effects, "_CODE_SECONDS", 0)
+    monkeypatch.setattr(effects, "_CODE_SHARE", float("inf"))
+    assert await agency.run(errands.use_pool) == "RuntimeError: the pool is not open"
+    monkeypatch.setattr(errands.POOL, "_opened", True)
+    advice = "errands.POOL only in its own process"
+    assert advice in await agency.run(errands.use_pool)
+    await until(lambda: advice in caplog.text)
+
+
+async def test_an_effect_can_end_its_own_forks(agency: Agency) -> None:
+    assert await agency.run(errands.end_a_fork) == f"exit code {-signal.SIGTERM}"
+
+
+@pytest.mark.long
+async def test_a_transfer_moves_a_running_effect_to_the_new_leader(tmp_path: Path) -> None:
+    addresses = [free_address(), free_address()]
+    nodes = [
+        Node(Errands, address=each, cluster=addresses, data_dir=tmp_path / each, subprocess=True)
+        for each in addresses
+    ]
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(*map(stack.enter_async_context, nodes))
+        await asyncio.gather(*(node.ready() for node in nodes))
+        agency = Agency(nodes[0], tmp_path)
+        [thread] = await agency.start(errands.single_errand, "wait")
+        [task] = await agency.start(errands.async_errand, "await once")
+        await until(lambda: runs_in(thread) and runs_in(task))
+        follower, leader = sorted((node.raft for node in nodes), key=lambda raft: raft.is_leader())
+        await leader.transfer_leader(follower.get_id(), timeout=30)
+
+        assert await agency.outcome(task) == "done"
+        await until(lambda: not exists(runs_in(task)[0]))
+        assert task.with_suffix(".cancelled").exists()
+        assert "was interrupted" in await agency.outcome(thread)
+        thread.with_suffix(".go").touch()
+        await until(lambda: not exists(runs_in(thread)[0]))
+        assert thread.with_suffix(".done").exists()
+        assert [len(runs_in(log)) for log in (thread, task)] == [1, 2]
 
 
 @pytest.mark.long

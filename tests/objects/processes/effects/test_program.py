@@ -27,7 +27,7 @@ from raftify.objects.state.jobs.effects import EFFECTS
 from tests.support.ports import free_address
 
 MODULE = """
-import dataclasses, functools, http.client, logging, types
+import asyncio, dataclasses, functools, http.client, logging, queue, types
 from raftify import Client, Node, State, blocking, command, context, effect
 
 @dataclasses.dataclass
@@ -82,6 +82,17 @@ HARMLESS = {
         "setup()",
     ),
     "cache": ("SEEN = set()", "1 in SEEN or SEEN.add(1)", "SEEN.add(2)"),
+    "lazy proxy": (
+        "class Proxy:\n __module__ = 'celery'\n __dict__ = property(lambda _: 1 / 0)\nP = Proxy()",
+        "P.send()",
+        "",
+    ),
+    "queue as a pool": ("FREE = queue.Queue()", "FREE.put(FREE.get())", ""),
+    "queue that `child_setup` reads": (
+        "SENT = queue.Queue()\ndef work(): SENT.get()\ndef setup(): print(work)",
+        "SENT.put(1)",
+        "",
+    ),
     "client of the cluster": ("", "Client(Post, cluster='a:1').call(Post.run)", ""),
     "node of the program": ("node = Node(Post, **PLACE)", "pass", ""),
     "other state of the application": (
@@ -107,6 +118,8 @@ REFUSED = {
     "inner effect": (f"{OTHER}SENDER", "other()", "SENDER = 'bob'", "reads post.SENDER"),
     "node": ("node = Node(Post, **PLACE)", "node.call()", "", "has no node"),
     "blocking node": ("", "node.call()", "node = blocking.Node(Post, **PLACE)", "has no node"),
+    "queue": ("SENT = queue.SimpleQueue()", "SENT.put(1)", "", "fills the queue post.SENT,"),
+    "queue of asyncio": ("SENT = asyncio.Queue()", "SENT.put_nowait(1)", "", "fills the queue"),
     "value of another effect": (
         f"TOKEN = ''\n{OTHER}global TOKEN\n TOKEN = 'a'",
         "print(TOKEN)",
