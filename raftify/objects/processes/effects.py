@@ -429,7 +429,7 @@ class _EffectChild:
         assert self._process is not None
         self._timer = asyncio.get_running_loop().call_later(_CHECK_INTERVAL, self._check)
         position = self._process.position
-        if position == IDLE and self._start_seconds < _START_SECONDS:
+        if position == IDLE and self._calls and self._start_seconds < _START_SECONDS:
             self._start_seconds += _CHECK_INTERVAL
             return
         has_timely_call = False

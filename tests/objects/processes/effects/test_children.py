@@ -244,6 +244,28 @@ async def test_the_end_of_a_leadership_lets_a_thread_finish(agency: Agency) -> N
     assert await agency.outcome(task) == "done"
 
 
+async def test_a_child_ends_at_once_if_the_leadership_ends_during_its_fork(
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fork = Template.fork
+    pids: list[int] = []
+
+    async def late_fork(template: Template, kind: ChildKind) -> Child:
+        child = await fork(template, kind)
+        if kind is ChildKind.EFFECTS and not pids:
+            pids.append(child.pid)
+            agency.scheduler.cancel()
+            await until(lambda: not +agency.scheduler._effects.busy)
+        return child
+
+    await agency.run(errands.single_errand, "crash")
+    monkeypatch.setattr(Template, "fork", late_fork)
+    [log] = await agency.start(errands.single_errand, "")
+    await until(lambda: pids and not exists(pids[0]))
+    agency.scheduler.start(agency.node.raft.metrics().term)
+    await agency.outcome(log)
+
+
 async def test_jobs_wait_without_an_attempt_while_no_child_can_start(
     agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
