@@ -27,6 +27,7 @@ import asyncio
 import math
 import sys
 import time
+import traceback
 from types import FrameType, TracebackType
 from typing import Any, Final
 
@@ -34,6 +35,10 @@ from typing import Any, Final
 _CHECK_INTERVAL: Final = 1.0
 _MIN_CHECKS: Final = 4
 _PDB_MODULES: Final = ("bdb", "pdb")
+#: The modules and functions in which a debugger evaluates the expressions of its user.
+_PROMPTS: Final = frozenset(
+    {("pdb", "interaction"), ("bdb", "effective"), ("pydevd", "do_wait_suspend")}
+)
 
 
 class _Sighting:
@@ -52,6 +57,14 @@ def is_debugging() -> bool:
 def has_debugged_within(seconds: float) -> bool:
     """Return True if a debugger is active, or a check has seen one in the last `seconds`."""
     return is_debugging() or time.monotonic() < _Sighting.at + seconds
+
+
+def is_at_prompt() -> bool:
+    """Return True if a debugger has stopped this thread, and runs the caller for an expression."""
+    return any(
+        (frame.f_globals.get("__name__"), frame.f_code.co_name) in _PROMPTS
+        for frame, _ in traceback.walk_stack(sys._getframe())
+    )
 
 
 def _has_editor() -> bool:

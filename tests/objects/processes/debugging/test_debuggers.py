@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import cProfile
 import importlib
+import io
 import json
 import os
+import pdb  # noqa: T100
 import sys
 import time
 from collections.abc import AsyncIterator
@@ -17,7 +19,7 @@ from typing import Any
 
 import pytest
 
-from raftify import CommandFailed, State, command
+from raftify import CommandFailed, State, Table, command
 from raftify.errors.debuggers import is_debugging, wait_with_limit
 from tests.objects.processes.debugging import debugged
 from tests.support.ports import free_address, free_port
@@ -66,6 +68,29 @@ async def test_pdb_stays_at_each_breakpoint(mode: str, tmp_path: Path) -> None:
         output += (await program.communicate())[0]
     assert result in output.decode(), output.decode()
     assert b"Traceback" not in output
+
+
+class Stock(State):
+    items: Table[str, int]
+
+    @command
+    def inspect(self, expression: str) -> str:
+        output = io.StringIO()
+        typed = io.StringIO(f"{expression}\ncontinue\n")
+        pdb.Pdb(stdin=typed, stdout=output, nosigint=True, readrc=False).set_trace()
+        self.items["tea"] = 1
+        return output.getvalue()
+
+
+@pytest.mark.parametrize("expression", ["p self.items[1]", "self.itmes = 1"])
+def test_a_mistake_at_the_prompt_does_not_fail_the_command(expression: str) -> None:
+    stock = Stock()
+    tracer = sys.gettrace()
+    try:
+        assert "CommandFailed" in stock.inspect(expression)
+    finally:
+        sys.settrace(tracer)
+    assert stock.items["tea"] == 1
 
 
 class Editor:
