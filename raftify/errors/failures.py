@@ -38,6 +38,7 @@ from raftify.errors.text import short_line
 from raftify.errors.tracebacks import (
     Frame,
     build_traceback,
+    definition_frame,
     from_user_code,
     linked_errors,
     safe_text,
@@ -63,7 +64,7 @@ class Failure(NamedTuple):
         label: names the function, such as "Shop.buy".
         kind: the name of the exception's class.
         place: the innermost frame of the user's code. If a check of raftify has failed after the
-            function has returned, the innermost frames of that check.
+            function has returned, the innermost frames of that check, and then the `def`.
     """
 
     label: str
@@ -170,12 +171,19 @@ class Failures:
     log = FailureLog(write_record)
 
 
-def log_failure(label: str, error: BaseException, message: str = "") -> str:
+def log_failure(
+    label: str,
+    error: BaseException,
+    message: str = "",
+    function: Callable[..., object] | None = None,
+) -> str:
     """Log an exception of the user's code, unless an equal one was logged recently.
 
     Args:
         label: names the function, such as "Shop.buy" or "the effect charge".
         message: replaces the default, which has the label and the exception.
+        function: its definition is the place if the stack has no frame of the user's code. For
+            example, the type of a result is checked after the function has returned.
 
     Returns:
         The place in the user's code, such as "shop.py:12", or "" if the stack has none.
@@ -185,7 +193,14 @@ def log_failure(label: str, error: BaseException, message: str = "") -> str:
     frame = user_frame(stack)
     place = (frame,) if frame else tuple(stack[-_CHECK_FRAMES:])
     message = message or f"{label} raised {kind}: {safe_text(error)}".removesuffix(": ")
-    Failures.log.add(Failure(label, kind, place), message, error)
+    original = error.__traceback__
+    if frame is None and (frame := definition_frame(function)):
+        place = (*place, frame)
+        error.with_traceback(build_traceback([frame, *stack]))
+    try:
+        Failures.log.add(Failure(label, kind, place), message, error)
+    finally:
+        error.with_traceback(original)
     return _format_place(frame)
 
 
@@ -198,9 +213,9 @@ def log_stack(label: str, error: BaseException, stack: list[Frame]) -> str:
     return log_failure(label, error.with_traceback(build_traceback(stack)), str(error))
 
 
-def place_of(error: BaseException) -> str:
+def place_of(error: BaseException, function: Callable[..., object] | None = None) -> str:
     """Return the place of `error` in the user's code, as `log_failure` does."""
-    return _format_place(user_frame(stack_of(error)))
+    return _format_place(user_frame(stack_of(error)) or definition_frame(function))
 
 
 def _format_place(frame: Frame | None) -> str:

@@ -22,12 +22,14 @@ Invariants:
 from __future__ import annotations
 
 import builtins
+import inspect
+import linecache
 import os
 import re
 import sys
 import sysconfig
 import traceback
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -76,6 +78,19 @@ def frames_of(calls: Iterable[tuple[FrameType, int]]) -> list[Frame]:
 def stack_of(error: BaseException) -> list[Frame]:
     """Return the frames of the traceback of `error`."""
     return frames_of(traceback.walk_tb(error.__traceback__))
+
+
+def definition_frame(function: Callable[..., object] | None) -> Frame | None:
+    """Return a frame for the `def` of `function`, or None if it is no function of the user."""
+    function = function and inspect.unwrap(function)
+    if not isinstance(function, FunctionType):
+        return None
+    code = function.__code__
+    first = code.co_firstlineno  # this is the line of the first decorator
+    lines = enumerate(linecache.getlines(code.co_filename)[first - 1 :], first)
+    starts = (number for number, text in lines if text.lstrip().startswith(("def ", "async def ")))
+    frame = Frame(code.co_filename, next(starts, first), code.co_name, str(function.__module__))
+    return None if _is_framework(frame) else frame
 
 
 def parse_stack(text: str) -> list[Frame]:
