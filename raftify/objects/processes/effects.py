@@ -52,7 +52,6 @@ from raftify.errors import RaftifyError
 from raftify.objects.jobs.attempts import limits_of
 from raftify.objects.jobs.effect_runs import missing_code, problem_of_effect
 from raftify.objects.jobs.steps import EndEffect, Interruption
-from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.code import ClassCode, EffectCode
 from raftify.objects.processes.effects_main import Cancel, Report, Setup, Start
 from raftify.objects.processes.template import Child, ChildKind, Ending, Template
@@ -71,8 +70,6 @@ _MAX_CHILDREN: Final = 4
 _CHECK_INTERVAL: Final = 0.1
 #: Seconds after a timeout in which the child can report it, and the call can clean up.
 _GRACE_SECONDS: Final = 1.0
-#: Seconds for the start of a child, which calls `child_setup`. They do not count for a timeout.
-_START_SECONDS: Final = 60.0
 #: A child ends after these seconds without a call.
 _IDLE_SECONDS: Final = 60.0
 #: Seconds before a fork, after a crash or a failed fork. The delay doubles while that repeats.
@@ -328,7 +325,6 @@ class _EffectChild:
         self._has_forked = False
         #: The last description of the globals that was sent.
         self._code: EffectCode | None = None
-        self._start_seconds = 0.0
         self._idle_seconds = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -429,9 +425,6 @@ class _EffectChild:
         assert self._process is not None
         self._timer = asyncio.get_running_loop().call_later(_CHECK_INTERVAL, self._check)
         position = self._process.position
-        if position == IDLE and self._calls and self._start_seconds < _START_SECONDS:
-            self._start_seconds += _CHECK_INTERVAL
-            return
         has_timely_call = False
         has_late_call = False
         for number, call in self._calls.items():

@@ -210,6 +210,8 @@ class _ChildReadRunner:
         self._task: asyncio.Task[None] | None = None
         #: The child while it can get messages.
         self._child: Child | None = None
+        #: The task waits for a new child, which takes long with a slow `child_setup`.
+        self._is_forking = False
         self._idle_check: asyncio.TimerHandle | None = None
         #: A job was sent or answered since the last idle check.
         self._was_used = False
@@ -239,6 +241,14 @@ class _ChildReadRunner:
             self._task = asyncio.create_task(self._supervise(), name="raftify-queries")
             self._children.background.add(self._task, "run a child process for queries")
         return self._done
+
+    def is_ready(self) -> bool:
+        return self._child is not None
+
+    def withdraw(self) -> bool:
+        if self._is_forking:
+            self._end_job()
+        return self._is_forking
 
     def stop_after_current(self, group: Group[ChildQuery]) -> bool:
         child = self._child
@@ -370,23 +380,31 @@ class _ChildReadRunner:
         """Run one child after the other, as long as there is a group."""
         while self._group is not None:
             try:
-                child = await self._children.fork()
+                child = await self._fork()
             except CodeUnavailable as error:
-                self._fail_job(self._group, error)
+                if self._group is not None:
+                    self._fail_job(self._group, error)
             else:
                 with closing(child):
                     await self._serve(child)
                     await self._end_child(child)
 
+    async def _fork(self) -> Child:
+        self._is_forking = True
+        try:
+            return await self._children.fork()
+        finally:
+            self._is_forking = False
+
     async def _serve(self, child: Child) -> None:
         """Send the first group, and pass on all replies, until the end of the channel."""
-        assert self._group is not None
         self._child = child
         self._children.count += 1
         self._has_replied = False
         self._idle_check = self._loop.call_later(_IDLE_SECONDS, self._check_idle)
         try:
-            self._send_job(child, self._group)
+            if self._group is not None:  # it can have been withdrawn
+                self._send_job(child, self._group)
             with suppress(EOFError, OSError, DecodeError):
                 while (data := await child.channel.receive()) and self._child is child:
                     self._receive(_decode_reply(data))

@@ -34,6 +34,7 @@ Invariants:
 
 - The files of the program are checked before and after the import (`code.py`).
 - Only that task starts templates, so callers cannot cause more starts. There is at most one.
+- `fork` returns only after the child's `child_setup`, so no time limit of a function counts it.
 - The children end with their template. `Ending.is_orphan` then says that they are not the cause.
 - The channel of a child is closed when the child has ended, also if its own children still run.
 - The environment of the template lacks the variables with the cluster's secret. Only the children
@@ -63,7 +64,7 @@ from raftify.concurrency.files import limit_advice
 from raftify.concurrency.subprocesses import ClassReference
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable, ConfigError
-from raftify.errors.failures import log_stack
+from raftify.errors.failures import log_stack, with_place
 from raftify.errors.tracebacks import build_traceback, from_user_code, parse_stack
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
@@ -99,6 +100,13 @@ _MAX_DELAY: Final = 30.0
 _START_TIMEOUT: Final = 120.0
 #: Seconds for the template's answer after a fork, or after the request to kill a child.
 _ANSWER_TIMEOUT: Final = 10.0
+#: Seconds for `child_setup`, after which the log has a warning, the status has one, and the child
+#: is killed.
+_SLOW_SETUP_SECONDS: Final = 1.0
+_STALLED_SETUP_SECONDS: Final = 5.0
+_SETUP_TIMEOUT: Final = 60.0
+#: Seconds between two checks of a setup. They are summed, so a pause of the machine does not count.
+_SETUP_INTERVAL: Final = 0.25
 #: Seconds for the exit of the template, before it is killed.
 _STOP_TIMEOUT: Final = 1.0
 #: Seconds between two checks whether a process has exited.
@@ -288,6 +296,7 @@ class Template:
         self._wait_until = 0.0
         #: The process ids of the children, with some that have ended.
         self._pids: set[int] = set()
+        self._has_warned_of_setup = False
 
     async def start(self) -> None:
         """Start the process, and wait until it has imported the class. Call `close` in any case.
@@ -394,7 +403,8 @@ class Template:
 
         Raises:
             CodeUnavailable: there has been no template for `WAIT_SECONDS`.
-            OSError: the system cannot start a process, for example because of a limit.
+            OSError: the system cannot start a process, for example because of a limit. Or the
+                `child_setup` hangs, or has ended the child.
         """
         while True:
             while not self._is_running.is_set():
@@ -439,7 +449,52 @@ class Template:
                 raise OSError(forked.errno, os.strerror(forked.errno))
             on_error.pop_all()
         self._pids = {forked.pid, *filter(_exists, self._pids)}
-        return Child(forked.pid, channel, control, shared, end)
+        child = Child(forked.pid, channel, control, shared, end)
+        if self._code.setup is not None:
+            try:
+                await self._wait_for_setup(child, self._code.setup["name"])
+            except BaseException:
+                child.close()
+                raise
+        return child
+
+    async def _wait_for_setup(self, child: Child, name: str) -> None:
+        """Wait for the end of `child_setup`. Raise EOFError if the template ends meanwhile."""
+        label = f"the setup function {name}"
+        seconds = 0.0
+        with suppress(EOFError, ConnectionError):
+            while seconds < _SETUP_TIMEOUT:
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(_SETUP_INTERVAL):
+                        await child.channel.receive()
+                    return
+                seconds += _SETUP_INTERVAL
+                self._report_slow_setup(label, seconds)
+        ending = await child.end()
+        if ending.is_orphan:
+            raise EOFError
+        if seconds < _SETUP_TIMEOUT:
+            child.log_end(ending, label)
+            raise OSError(f"the process of {label} has ended with {ending.cause}")
+        problem = f"{label} has not returned within {_SETUP_TIMEOUT:g} s"
+        raise OSError(with_place(problem, child.log_end(ending, label, timeout=problem)))
+
+    def _report_slow_setup(self, label: str, seconds: float) -> None:
+        if seconds >= _SLOW_SETUP_SECONDS and not self._has_warned_of_setup:
+            self._has_warned_of_setup = True
+            _logger.warning(
+                "%s takes more than %g s. Each new child process calls it, and calls wait for "
+                "that: import large modules at the top of its module, and pass "
+                "`auto_enabling_integrations=False` to `sentry_sdk.init`",
+                label,
+                _SLOW_SETUP_SECONDS,
+            )
+        if seconds >= _STALLED_SETUP_SECONDS:
+            text = (
+                f"calls or jobs wait for a new child process, because {label} has not returned "
+                f"within {_STALLED_SETUP_SECONDS:g} s"
+            )
+            self._replica.warn(Problem(ProblemKind.FAILING_CODE, text, name=label))
 
     async def close(self) -> None:
         """End the template and its children. `fork` then raises CodeUnavailable."""

@@ -17,7 +17,8 @@ Invariants:
 
 - The template calls no method of the class, and opens neither the store nor gRPC.
 - A child keeps no descriptor of the template or of another child.
-- Each child calls `child_setup` after its fork, so that it can start threads and gRPC.
+- Each child calls `child_setup` after its fork, so that it can start threads and gRPC. It then
+  sends an empty message on its channel.
 - Each child seeds the random generators again (`state/globals.py`).
 - A child opens the store only for reading.
 - The children for queries and effects have a lower priority, so that many busy ones do not delay
@@ -41,6 +42,7 @@ import io
 import math
 import mmap
 import os
+import pdb  # noqa: T100 - a child refuses its prompt
 import select
 import signal
 import socket
@@ -52,7 +54,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Final, NoReturn
+from types import FrameType
+from typing import Any, Final, NoReturn
 
 from msgspec import msgpack
 
@@ -96,6 +99,7 @@ _PR_SET_CHILD_SUBREAPER: Final = 36
 _NICENESS: Final = 5
 #: The number of descriptors in the request for a child, without the optional one for spans.
 _DESCRIPTORS: Final = 4
+_SET_TRACE: Final = pdb.Pdb.set_trace
 
 #: The program of each kind of child. It receives the class, `Replica.path`, the channel and the
 #: shared position. It runs until the channel raises EOFError or ConnectionError.
@@ -156,6 +160,7 @@ def _prepare_forks() -> None:
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
     if os.environ.get("PYTHONBREAKPOINT", "") == "":  # other values select no or a remote debugger
         sys.breakpointhook = _refuse_breakpoint
+    pdb.Pdb.set_trace = _set_trace  # type: ignore[method-assign, assignment]
     tune_interpreter()
     gc.freeze()  # a collection in a child would copy the shared pages
 
@@ -185,9 +190,16 @@ def _let_signals_end_forks() -> None:
 
 def _refuse_breakpoint(*_args: object, **_options: object) -> NoReturn:
     raise mistake(
-        "`breakpoint()` does not work in a child process, which has no terminal: debug this code "
-        "in a unit test, or on a Node without `subprocess=True`"
+        "`breakpoint()` and pdb do not work in a child process, which has no terminal: debug this "
+        "code in a unit test, or on a Node without `subprocess=True`"
     )
+
+
+def _set_trace(debugger: pdb.Pdb, frame: FrameType | None = None, **options: Any) -> None:
+    """Replaces `Pdb.set_trace`. A remote debugger has another input, so it still works."""
+    if debugger.stdin is sys.stdin:
+        _refuse_breakpoint()
+    _SET_TRACE(debugger, frame or sys._getframe(1), **options)
 
 
 @dataclass(slots=True, eq=False)
@@ -367,17 +379,14 @@ class _Children:
             # If the template has ended before that call, no signal would end this child.
             if os.getppid() == template:
                 _let_signals_end_forks()
+                _write_stack_at_end(child)
                 self._set_up(child.kind, logs)
+                if self._setup is not None:
+                    _write_stack_at_end(child)  # the setup can have replaced the handlers
+                    child.channel.sendall(frame(None))
                 self._limit_child(child.kind)
                 for reseed in self._reseeders:
                     reseed()
-                # Write the stack after a crash and after SIGUSR2. These handlers need no GIL, so
-                # they also work in C code that holds it. After the handler, the signal ends the
-                # process.
-                faulthandler.enable(child.file, all_threads=False)
-                # A plain effect runs on another thread than the one that gets the signal.
-                has_threads = child.kind is ChildKind.EFFECTS
-                faulthandler.register(signal.SIGUSR2, child.file, has_threads, chain=True)
                 position = memoryview(mmap.mmap(child.file, POSITION_BYTES)).cast("q")
                 _PROGRAMS[child.kind](self._definition, self._records, child.channel, position)
         except (EOFError, ConnectionError):
@@ -425,6 +434,17 @@ class _Children:
         child.control.close()
         os.close(child.pipe)
         os.set_inheritable(child.file, False)  # noqa: FBT003 - positional only
+
+
+def _write_stack_at_end(child: _Child) -> None:
+    """Write the stack after a crash and after SIGUSR2. The signal then ends the process.
+
+    These handlers need no GIL, so they also work in C code that holds it.
+    """
+    faulthandler.enable(child.file, all_threads=False)
+    # A plain effect runs on another thread than the one that gets the signal.
+    has_threads = child.kind is ChildKind.EFFECTS
+    faulthandler.register(signal.SIGUSR2, child.file, has_threads, chain=True)
 
 
 def _prctl(option: int, value: int) -> None:

@@ -38,6 +38,12 @@ class Hazards(State):
         breakpoint()  # noqa: T100 - a child refuses it
 
     @command
+    def debug_with_pdb(self) -> None:
+        import pdb  # noqa: PLC0415, T100
+
+        pdb.set_trace()  # noqa: T100 - a child refuses it
+
+    @command
     def add(self) -> int:
         self.count += 1
         return self.count

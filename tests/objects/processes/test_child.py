@@ -211,6 +211,8 @@ async def test_a_child_without_descriptors_is_reported_and_continues_later(
 async def test_a_breakpoint_names_the_way_to_debug(node: Node[Hazards]) -> None:
     with pytest.raises(CommandFailed, match="on a Node without `subprocess=True`"):
         await node.call(Hazards.debug)
+    with pytest.raises(CommandFailed, match=r"without `subprocess=True` \(at hazards.py"):
+        await node.call(Hazards.debug_with_pdb)
 
 
 async def test_a_new_child_waits_for_the_entries_of_the_last_one(
