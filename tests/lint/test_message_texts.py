@@ -84,6 +84,10 @@ OTHER_TEXTS = {
     # The names of the cases of a benchmark.
     "benchmarks/coordination.py: watches": ["kind == 'many clients'", "kind != 'no watches'"],
     "benchmarks/jobs_node.py: plan": ["kind == 'async def'"],
+    # A line of source code.
+    "raftify/errors/tracebacks.py: definition_frame": [
+        "text.lstrip().startswith(('def ', 'async def '))"
+    ],
     # The name of a type in a stored shape.
     "raftify/objects/values/equality.py: value": ["wire.startswith(b'tuple of ')"],
     # The lines of a log, which are counted for a column of the output.
