@@ -36,6 +36,7 @@ EXCEPTIONS = {
     (Raft, "leadership"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "request"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "require_program"): "the fault runs of replicated objects use it",
+    (RaftServiceClient, "lacks_isolation"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "stream"): "the simulated watches in tests/objects call it",
     (Raft, "majority_clock"): "the simulated nodes in tests/objects call it",
     (RaftServiceClient, "check_streams"): "the simulated watches in tests/objects call it",

@@ -18,7 +18,8 @@ from raftify import Client, CommandFailed, QueryFailed
 from raftify.errors import CodeUnavailable
 from tests.objects.processes import member as member_program
 from tests.objects.processes.resources.harms import IN_CONTAINER, LIMIT, Harm, Harms
-from tests.objects.processes.resources.tree import (
+from tests.support.ports import free_address
+from tests.support.process_tree import (
     TIMEOUT,
     children,
     descendants,
@@ -28,7 +29,6 @@ from tests.objects.processes.resources.tree import (
     private_descriptors,
     used_bytes,
 )
-from tests.support.ports import free_address
 from tests.support.programs import needs_proc, program, read_until
 
 pytestmark = [pytest.mark.real, needs_proc, pytest.mark.asyncio(loop_scope="module")]

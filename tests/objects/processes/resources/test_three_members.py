@@ -12,7 +12,7 @@ import pytest
 
 from tests.objects.processes.cluster import MEMBERS, ThreeProcesses, three_processes
 from tests.objects.processes.resources.harms import Harm, Harms
-from tests.objects.processes.resources.tree import (
+from tests.support.process_tree import (
     TIMEOUT,
     children,
     descendants,
