@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import importlib
 import inspect
+import logging
 import os
 import sys
 from collections.abc import Callable, Iterable
@@ -35,6 +36,7 @@ from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.globals import (
     NODE,
     UNREAD_QUEUE,
+    find_lost_change,
     find_shared_global,
     names_in_commands,
     settings_of,
@@ -68,6 +70,18 @@ class ClassCode:
     def describe_effect(self, effect: str) -> EffectCode:
         """Return the current `EffectCode` of an effect in the member."""
         return code_of_effect(self.definition, effect, self._setup_function)
+
+    def warn_of_lost_change(self) -> None:
+        """Log a warning if an effect changes a global that the rest of the program uses."""
+        if found := find_lost_change(self.definition, [*EFFECTS.values()], self._setup_function):
+            name, effect, function = found
+            logging.getLogger("raftify").warning(
+                "the effect %s changes %s in a child process, so %s does not see that change. If "
+                "it needs the data, store it with `then`, and read it with a watch or a query",
+                effect,
+                name,
+                function,
+            )
 
     def check_files(self) -> None:
         """Raise ConfigError if another process would import other code."""

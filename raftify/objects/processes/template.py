@@ -270,6 +270,7 @@ class Template:
         # A module can create its `Node` before `main` assigns the settings, so read them only now.
         settings = settings_of(code.definition)
         effects = {name: code.describe_effect(name) for name in [*EFFECTS]}
+        code.warn_of_lost_change()
         self._launch = Launch(
             code.reference,
             code.digests,

@@ -23,6 +23,10 @@ only `main` creates, and a queue that only the member would read. It also notes 
 pools are open. That is no difference, because many of them connect at their first use. But it can
 explain a failed attempt.
 
+The opposite direction is also a problem: an effect appends to a global list in its child, and a web
+handler reads the empty list of the member. `find_lost_change` finds such a pair. It can be
+harmless, as for a client that the effect creates late and a lifespan closes, so it is a warning.
+
 Second, each child would continue a random generator of the template at the same point. After the
 replacement of a child, ids would repeat. So each child calls the results of `find_reseeders`. A
 generator with a fixed seed, such as `random.Random(42)`, also repeats its ids without children:
@@ -223,6 +227,44 @@ def find_shared_global(
     return None
 
 
+def find_lost_change(
+    definition: Definition,
+    effects: list[EffectFunction[..., Any, Any]],
+    setup: Callable[[], object] | None = None,
+) -> tuple[str, str, str] | None:
+    """Return a global with data that an effect changes, that effect, and a function that uses it.
+
+    Only an effect that the commands name counts, and only a function that no child can reach.
+    """
+    if not effects:
+        return None
+    commands = _Search(definition)
+    commands.run()
+    searches = {name: _EffectSearch(definition, each) for name, each in commands._effects.items()}
+    for search in searches.values():
+        search.run()
+    writers = {name: search for name, search in searches.items() if search._changed}
+    if not writers:
+        return None
+    others: list[Callable[..., Any] | None] = [e for e in effects if e.name not in searches]
+    reached = {key for search in (commands, *searches.values()) for key in search._seen}
+    for root in filter(None, [*others, setup]):
+        search = _EffectSearch(definition, root)
+        search.run()
+        reached.update(search._seen)
+    for function in next(iter(writers.values())).own_functions():
+        for effect, search in writers.items():
+            if id(function) not in reached and (name := search.changed_global_in(function)):
+                return name, effect, f"{function.__module__}.{function.__qualname__}"
+    return None
+
+
+def _has_name(code: CodeType, names: set[str]) -> bool:
+    """Return True if `code` has one of `names`. This is much faster than `_uses_in`."""
+    inner = (each for each in code.co_consts if isinstance(each, CodeType))
+    return not names.isdisjoint(code.co_names) or any(_has_name(each, names) for each in inner)
+
+
 def _is_container(value: object) -> bool:
     return _is_a(value, (dict, _Receiver, *_COLLECTIONS)) or _is_record(value)
 
@@ -315,6 +357,8 @@ class _Search:
         self._seen: dict[int, object] = {}
         self._functions: list[FunctionType] = []
         self._classes: list[type] = []
+        #: The effects that the code can schedule, by their names.
+        self._effects: dict[str, EffectFunction[..., Any, Any]] = {}
         #: The names of all attributes that the code uses, and of those whose object it changes.
         self._attributes: set[str] = set()
         self._changed_attributes: set[str] = set()
@@ -415,6 +459,8 @@ class _Search:
         """Remember the program's functions and classes in `value`."""
         if _is_simple(value) or id(value) in self._seen:
             return
+        if _is_a(value, EffectFunction):
+            self._effects[value.name] = value
         if _is_a(value, (*_PLAIN, ModuleType, EffectFunction)):
             return
         self._seen[id(value)] = value
@@ -565,6 +611,34 @@ class _EffectSearch(_Search):
         super().__init__(definition)
         self._root = function
         self._packages.add(function.__module__.partition(".")[0])
+
+    def own_functions(self) -> Iterator[FunctionType]:
+        """Yield the functions and methods at the top level of the program's imported modules."""
+        for name, module in list(sys.modules.items()):
+            if type(module) is ModuleType and self._is_own(name):
+                values = list(vars(module).values())
+                classes = [v for v in values if _is_a(v, type) and v.__module__ == name]
+                for value in (*values, *(v for kind in classes for v in vars(kind).values())):
+                    for each in (value, *_wrapped_by(value)):
+                        if type(each) is FunctionType and each.__globals__ is vars(module):
+                            yield each
+
+    def changed_global_in(self, function: FunctionType) -> str:
+        """Return a global with data that the effect changes and `function` names, or ""."""
+        parts = {part for name in self._changed for part in name.split(".")}
+        if not _has_name(function.__code__, parts):
+            return ""
+        for use in filter(lambda use: use.is_global, _uses_in(function.__code__)):
+            scope = function.__globals__
+            names = use.names
+            while len(names) > 1 and type(scope.get(names[0])) is ModuleType:
+                scope = vars(scope[names.pop(0)])
+            module = str(scope.get("__name__"))
+            value = self._resolve(scope.get(names[0]), names[1:])
+            is_data = _is_a(value, _PLAIN) or _is_container(value)
+            if is_data and not self.unchanged({".".join([module, *names]): value}):
+                return f"{module}.{names[0]}"
+        return ""
 
     def _visit_roots(self) -> None:
         self._visit(self._root)

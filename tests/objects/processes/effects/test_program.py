@@ -17,6 +17,7 @@ import pytest
 from raftify import ConfigError
 from raftify.concurrency.subprocesses import subprocess_environment
 from raftify.objects.processes.code import (
+    ClassCode,
     EffectCode,
     check_effects,
     code_of_effect,
@@ -172,6 +173,37 @@ def test_an_object_of_the_program_is_refused(load: Load, case: str) -> None:
     definitions, body, main, text = REFUSED[case]
     with pytest.raises(ConfigError, match=f"the effect send .*{text}"):
         start(load, definitions, body, main)
+
+
+#: The definitions, the body of the effect, and the global and the function in the warning.
+CHANGES = {
+    "list": ("SENT = []\ndef show(): return SENT.copy()", "SENT.append(1)", "SENT", "show"),
+    "number": ("N = 0\ndef show(): return N", "global N; N += 1", "N", "show"),
+    "through the module": (
+        "import post as tasks\nN = 0\ndef show(): return tasks.N",
+        "global N; N += 1",
+        "N",
+        "show",
+    ),
+    "method": ("D = {}\nclass View:\n def get(self): return D", "D[1] = 1", "D", "View.get"),
+    "inner function": ("D = {}\ndef app(): return lambda: D", "D[1] = 1", "D", "app"),
+    "only read": ("D = {}\ndef show(): return D", "print(D)", "", ""),
+    "another global": ("D = {}\nE = {}\ndef show(): return E.D", "D[1] = 1", "", ""),
+    "helper of the effect": ("D = {}\ndef show(): return D", "D[1] = show()", "", ""),
+    "`child_setup`": ("D = {}\ndef setup(): D.clear()", "D[1] = 1", "", ""),
+}
+
+
+@pytest.mark.parametrize("case", CHANGES)
+def test_a_change_that_the_program_cannot_see_is_logged(
+    load: Load, caplog: pytest.LogCaptureFixture, case: str
+) -> None:
+    definitions, body, name, function = CHANGES[case]
+    names = load(definitions, body, "context().schedule(None, send, Letter())")
+    ClassCode(definition_in(names), names.get("setup")).warn_of_lost_change()
+    warning = f"the effect send changes post.{name} in a child process, so post.{function}"
+    found = [message.partition(" does not see")[0] for message in caplog.messages]
+    assert found == ([warning] if name else [])
 
 
 def test_an_effect_that_only_the_member_has_is_refused_if_it_cannot_work(load: Load) -> None:
