@@ -18,6 +18,9 @@ Invariants:
   Otherwise the largest other child is killed.
 - A child counts with the memory that it has added since its fork. Mapped files do not count,
   because the kernel can free their pages.
+- Shared memory does not count either, because /proc/PID/status adds the mapped records to it if
+  they are on a tmpfs. Neither do the pages that a child has copied from the template. The files
+  that separate both, `smaps` and `smaps_rollup`, take time for each page, also of the records.
 """
 
 from __future__ import annotations
