@@ -20,8 +20,9 @@ new child from then on. There, A succeeds, and B fails.
 
 Invariants:
 
-- A job has not begun unless the child has written its number to the shared `Child.position`. Only
-  such a job gets its attempt back, so an effect with `attempts=1` never runs twice.
+- A job has not begun unless the child has written its number to the shared `Child.position`. A job
+  gets its attempt back only if it was never sent, or if that position is lower after the end of the
+  child. So an effect with `attempts=1` never runs twice.
 - A call counts in `busy` until its code has ended, or its child has.
 - Each effect has at most `_MAX_CHILDREN` shared children, including the retired ones, and as many
   for the jobs that run alone. After a crash, it waits before each further fork.
@@ -92,7 +93,7 @@ class _Call:
     Attributes:
         end: gets the step that ends the attempt. It is cancelled at the end of the leadership.
         seconds: the time since the call has begun. Until then, the time since it was sent.
-        has_timed_out: the child has reported and logged the timeout.
+        has_timed_out: the child has reported the timeout, so its event loop was not blocked.
     """
 
     start: Start
@@ -323,6 +324,8 @@ class _EffectChild:
         #: The process, from its fork until the member has decided to kill it.
         self._process: Child | None = None
         self._has_forked = False
+        #: The calls with higher numbers have not begun, and never will without a fork.
+        self._last_begun: float = -1
         #: The last description of the globals that was sent.
         self._code: EffectCode | None = None
         self._idle_seconds = 0.0
@@ -368,16 +371,21 @@ class _EffectChild:
         self.retire()
 
     def drop_calls(self, problem: str) -> None:
-        """Free the places of all calls. The attempts that are still open have not begun."""
+        """Free the places of all calls. `problem` is the error of those that have not begun."""
         self.is_retired = True
         while self._calls:
-            self._calls.popitem()[1].interrupt(problem, Interruption.NOT_BEGUN)
+            number, call = self._calls.popitem()
+            if number > self._last_begun:
+                call.interrupt(problem, Interruption.NOT_BEGUN)
+            else:  # it is still open only after an unexpected exception in `serve`
+                call.interrupt("the member has lost its process", Interruption.ORPHANED)
             self._free(self._effect)
 
     async def serve(self, process: Child) -> None:
         """Pass on the reports of the process until it ends, or must be killed."""
         self._process = process
         self._has_forked = True
+        self._last_begun = math.inf  # until the process has ended, it can begin each call
         for call in self._calls.values():
             process.channel.send(call.start)
         self._check()
@@ -389,6 +397,7 @@ class _EffectChild:
         finally:
             self._stop()
         ending = await process.end()
+        self._last_begun = process.position
         self._end_calls(process, ending, has_crashed=has_crashed)
 
     def _stop(self) -> None:
@@ -447,7 +456,7 @@ class _EffectChild:
         """Log why the process has ended with open attempts, and end these attempts."""
         if not has_crashed and all(call.has_timed_out for call in self._calls.values()):
             return
-        begun = [call for number, call in self._calls.items() if number <= child.position]
+        begun = [call for number, call in self._calls.items() if number <= self._last_begun]
         if ending.is_orphan:
             for call in begun:
                 call.interrupt(f"its process has ended with {ending.cause}", Interruption.ORPHANED)

@@ -35,6 +35,7 @@ from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import ConfigError
 from raftify.errors.failures import log_failure
+from raftify.objects.jobs.attempts import limits_of
 from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRuns
 from raftify.objects.jobs.steps import EndEffect
 from raftify.objects.processes.channel import Channel
@@ -223,11 +224,18 @@ class _Server:
     async def _run(self, start: Start) -> None:
         job = start.job
         end = None
+        loop = asyncio.get_running_loop()
+        start_time = loop.time()
         with suppress(asyncio.CancelledError):
             end = await self._attempt(start)
         self._attempts.pop(start.number, None)
         if (call := self._runs.calls.get((job.key, job.attempts))) is not None:
-            if end is not None:
+            if end is None:
+                # A cancelled call keeps its timeout. Without a report of that timeout, the member
+                # would assume a blocked process.
+                deadline = start_time + limits_of(job.effect).timeout
+                await asyncio.wait([call], timeout=deadline - loop.time())
+            if end is not None or not call.done():
                 self._member.send(Report(start.number, end, still_runs=True))
                 end = None
             await asyncio.wait([call])

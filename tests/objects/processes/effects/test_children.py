@@ -244,6 +244,33 @@ async def test_the_end_of_a_leadership_lets_a_thread_finish(agency: Agency) -> N
     assert await agency.outcome(task) == "done"
 
 
+async def test_a_thread_that_hangs_after_the_leadership_has_not_blocked_its_process(
+    agency: Agency,
+) -> None:
+    [log] = await agency.start(errands.brief_errand, "hang")
+    await until(lambda: runs_in(log))
+    agency.scheduler.cancel()
+    await until(lambda: not +agency.scheduler._effects.busy)
+    problem = agency.problem(errands.brief_errand)
+    agency.scheduler.start(agency.node.raft.metrics().term)
+    await agency.outcome(log)
+    assert "has exceeded its timeout" in problem
+    assert "blocked" not in problem
+
+
+async def test_a_bug_of_the_member_does_not_repeat_a_single_attempt(
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(_data: bytes) -> None:
+        monkeypatch.undo()
+        raise RuntimeError("a bug")
+
+    monkeypatch.setattr(effects, "_decode_report", fail)
+    [log] = await agency.start(errands.single_errand, "")
+    assert "the member has lost its process" in await agency.outcome(log)
+    assert len(runs_in(log)) == 1
+
+
 async def test_a_child_ends_at_once_if_the_leadership_ends_during_its_fork(
     agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
