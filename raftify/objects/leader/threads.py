@@ -35,7 +35,7 @@ from raftify.concurrency.threads import InterruptibleExecutor
 from raftify.errors import RaftifyError
 from raftify.errors.failures import log_stack, with_place
 from raftify.objects.leader.executor import Batch, Executor, ExecutorJob, Request
-from raftify.objects.state.context import Interrupted
+from raftify.objects.state.context import Interrupted, Overdue
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
@@ -68,7 +68,7 @@ class Threads:
         Returns:
             The place in the user's code, such as "shop.py:12", or "".
         """
-        place = log_stack(problem, TimeoutError(problem), thread.interrupt(Interrupted))
+        place = log_stack(problem, TimeoutError(problem), thread.interrupt(Overdue))
         self.abandoned += 1
         task = asyncio.create_task(self._wait_for_end(thread, problem))
         self.background.add(task, "wait for an interrupted thread")
