@@ -28,6 +28,8 @@ pytestmark = pytest.mark.real
 DIRECTORY = dashboard.FILE.parent
 RULES = DIRECTORY / "alerts.yml"
 INSTALL = "install Prometheus, for example with `apt-get install prometheus`"
+#: This metric has a series only in the cluster of a class, while a function is paused.
+PAUSED = "raftify_jobs_function_paused"
 
 
 def test_the_dashboard_is_the_output_of_the_grafana_sdk() -> None:
@@ -50,6 +52,16 @@ async def has_values(server: str, query: str) -> bool:
     status, text = await get(server, f"/api/v1/query?query={quote(query)}")
     assert status == 200, text
     return any(math.isfinite(float(row["value"][1])) for row in json.loads(text)["data"]["result"])
+
+
+def all_queries() -> list[str]:
+    """Return the queries of the dashboard and of the alerts, and one for each metric."""
+    panels = json.loads(dashboard.FILE.read_text())["panels"]
+    return [
+        *(target["expr"] for panel in panels for target in panel["targets"]),
+        *re.findall(r"expr: (.*) (?:==|<|>) ", RULES.read_text()),
+        *(f'{{__name__=~"raftify_{name}(_sum)?"}}' for name in METRICS),
+    ]
 
 
 async def start_prometheus(stack: AsyncExitStack, path: Path, targets: list[str]) -> str:
@@ -93,10 +105,7 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
             Path(sys.executable).with_name("raftify-cli"), "backup", ",".join(ports),
             tmp_path / "backup", "--certs", authority.issue("operator", "admin"),
         )  # fmt: skip
-        panels = json.loads(dashboard.FILE.read_text())["panels"]
-        await expect(*(target["expr"] for panel in panels for target in panel["targets"]))
-        await expect(*re.findall(r"expr: (.*) (?:==|<|>) ", RULES.read_text()))
-        await expect(*(f'{{__name__=~"raftify_{name}(_sum)?"}}' for name in METRICS))
+        await expect(*(query for query in all_queries() if PAUSED not in query))
         await expect("sum(raftify_committed_entries_total) >= 100 < 150")
         await expect("min(raftify_leader_changes_total) >= 1")
         await expect('absent(ALERTS{alertname=~"RaftifyNo(deDown|Leader|deNotReady)"})')
@@ -106,3 +115,22 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
         for node in nodes[1:]:
             node.kill()
         await expect(*(f'ALERTS{{alertname="Raftify{name}"}}' for name in ("NodeDown", "NoLeader")))
+
+
+async def test_the_queries_for_a_paused_function_have_results(tmp_path: Path) -> None:
+    cli = Path(sys.executable).with_name("raftify-cli")
+    address = free_address()
+    http = free_address()
+    async with AsyncExitStack() as stack:
+        server = await start_prometheus(stack, tmp_path, [http])
+        await stack.enter_async_context(started(
+            cli, "serve", "examples.booking.theater:Theater", "--address", address,
+            "--cluster", address, "--data-dir", tmp_path / "data", "--http", http,
+        ))  # fmt: skip
+        ready = "raftify_caught_up == 1"
+        await until(ready, partial(has_values, server, ready))
+        await run(cli, "jobs", "pause", address, "--function", "expire")
+        queries = [query for query in all_queries() if PAUSED in query]
+        assert queries
+        for query in queries:
+            await until(query, partial(has_values, server, query))
