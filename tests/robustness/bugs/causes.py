@@ -40,7 +40,7 @@ class Bug:
 async def _keep_reading(query: Callable[[Shop, int], object], cluster: Cluster, end: float) -> None:
     async def read(number: int) -> None:
         while time.time() < end:
-            with suppress(QueryFailed, TimeoutError):
+            with suppress(QueryFailed):
                 await cluster.reader.read(query, number)
 
     await asyncio.gather(*map(read, range(_READERS)))
