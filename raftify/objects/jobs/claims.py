@@ -199,7 +199,8 @@ class Claimer:
 
     def _start_period(self, command: str, number: int, last: Period | None) -> Period:
         """Create the job of a periodic command if it is due. Return the current period."""
-        every, now = self._definition.periods[command], self._now
+        every = self._definition.periods[command]
+        now = self._now
         # A changed `Cron` begins a new period. Otherwise a nightly command that moves from 02:00 to
         # 03:00 would run at once when it is deployed at noon.
         cron = f"{every.expression} {every.zone}" if isinstance(every, Cron) else ""
@@ -211,7 +212,8 @@ class Claimer:
         # written it, and the command could wait for years. A smaller difference can be the skew
         # between two leaders, and a new beginning would run a period twice.
         if last is None or (start > now and start > next_time(every, next_time(every, now))):
-            start, old = now, self._jobs.get(name)
+            start = now
+            old = self._jobs.get(name)
             if old is not None and old.time > now and old.state is not JobState.DEAD:
                 # The wrong clock has also created this job. It would block all later periods.
                 self._jobs.replace(old, None)

@@ -220,7 +220,9 @@ class ChildRunner:
 
     def _finish(self, reply: JobReply) -> None:
         """Complete the future of the current job with the child's reply."""
-        job, self._job, self._delay = self._job, None, 0.0
+        job = self._job
+        self._job = None
+        self._delay = 0.0
         if job is None or job.future.done():
             return
         if reply.batch is not None:

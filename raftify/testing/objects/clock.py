@@ -70,7 +70,8 @@ class Clock:
                     f"this {access.definition.name} has jobs with the times of another clock: "
                     "create the Clock before the first command"
                 )
-            access.clocks, access.random = self._read, Random(seed or 0)
+            access.clocks = self._read
+            access.random = Random(seed or 0)
             if seed is not None:
                 seed_generators(access.definition, Random(f"{seed}/generators"))
             access.context = Context(access.context.revision, 0.0, 0.0, access.random)

@@ -1,4 +1,4 @@
-"""A class with spans of its own. With PROVIDER_AT_IMPORT, its import creates a gRPC exporter."""
+"""A class that creates spans. With PROVIDER_AT_IMPORT, its import creates a gRPC exporter."""
 
 from __future__ import annotations
 
