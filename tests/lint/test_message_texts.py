@@ -63,7 +63,7 @@ ANY_WORDING = {
     "raftify/raft/storage/history/log_reader.py: _verify_entries": ["str(error) != reported"],
     # These avoid repeated words in a longer message.
     "raftify/monitoring/cluster_status.py: _why_no_member": ["address in str(result)"],
-    "raftify/objects/state/table.py: _collect": ["str(error).removeprefix(codec.place)"],
+    "raftify/objects/state/tables/table.py: _collect": ["str(error).removeprefix(codec.place)"],
     "raftify/raft/config/config.py: load": ["str(error).removeprefix(_ERROR_PREFIX)"],
     # These remove the colon next to an empty text.
     "raftify/objects/values/forms/pydantic_types.py: _describe": [

@@ -49,7 +49,7 @@ from raftify.objects.jobs.idempotency import key_header
 from raftify.objects.prefixes import POSITION_QUERY
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State
-from raftify.objects.state.table import K, Table, TableKey
+from raftify.objects.state.tables.table import K, Table, TableKey
 from raftify.objects.tracing.spans import may_trace, start_span
 from raftify.objects.watch.change import Change, watched_keys
 from raftify.objects.watch.history import WatchRequest, WatchUpdate

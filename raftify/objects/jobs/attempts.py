@@ -44,13 +44,13 @@ from raftify.errors.text import short_line
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure, EffectLimits
-from raftify.objects.state.overlay import Overlay
 from raftify.objects.state.transaction import CommandOutcome, JobFailure
 from raftify.objects.store.jobs import (
     JobRecord,
     Jobs,
     JobState,
 )
+from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import Changes, Reader
 
 #: The maximum number of failures of a timer, and of an effect without `attempts`. Their delays add

@@ -2,6 +2,7 @@
 
 replica.py    the state machine: stores the changes of each entry
 records.py    the keys, the interface for reading, and the format of an entry
+overlay.py    uncommitted changes on top of the records
 jobs.py       the records of timers and effects
 lmdb_file.py  the records in one LMDB file, with checksums
 lmdb_map.py   opens that file, and chooses the size of its memory map

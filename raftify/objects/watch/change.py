@@ -27,7 +27,7 @@ from typing import Any, Final, Generic, TypeVar, cast
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.state import State
-from raftify.objects.state.table import K, Table, V
+from raftify.objects.state.tables.table import K, Table, V
 from raftify.objects.store.records import FRAMEWORK, LoggedTransaction, after_prefix
 from raftify.objects.values.keys import KeyCodec
 from raftify.objects.values.shape import Field

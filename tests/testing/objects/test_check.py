@@ -25,7 +25,7 @@ from raftify.errors import CommandFailed, ConfigError
 from raftify.objects.state.context import context
 from raftify.objects.state.jobs.effects import EffectFailure, effect
 from raftify.objects.state.state import State, command, query
-from raftify.objects.state.table import Table
+from raftify.objects.state.tables.table import Table
 from raftify.testing import CheckFailed, check
 
 T = TypeVar("T")

@@ -57,7 +57,7 @@ from raftify.errors.arguments import check_int
 from raftify.objects.state.checks import Record
 from raftify.objects.state.context import Scope, used_after_end
 from raftify.objects.state.jobs.effects import mistake
-from raftify.objects.state.overlay import Overlay
+from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import COUNT, MAX_KEY_BYTES, Changes, after_prefix
 from raftify.objects.values.shape import Field
 

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from raftify.objects.state.overlay import Overlay
+from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import Changes
 from tests.objects.state.stores import Records
 

@@ -1,0 +1,4 @@
+"""The tables of a `State`, as a transaction sees them.
+
+table.py  `Table`
+"""
