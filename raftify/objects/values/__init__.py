@@ -10,6 +10,7 @@ parts.py       finds the mutable objects in a value
 saved.py       saves mutable objects, and restores them in place
 shape.py       the fields of a class, and the description of them that the store keeps
 comparison.py  decides whether a new release can read the stored records
+plain.py       works on the plain data of another release, with layouts instead of classes
 display.py     shows keys and records without the user's class
 
 A hint is a type annotation. Plain data is what MessagePack can store. A shape describes the fields
