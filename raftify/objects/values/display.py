@@ -18,6 +18,7 @@ import json
 import math
 from collections.abc import Iterator
 from datetime import date, datetime, time
+from decimal import Decimal
 from typing import Any, Final
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -45,6 +46,10 @@ _MAX_SHOWN_TYPES: Final = 2000
 _PARSERS: Final[dict[str, Any]] = {
     "bytes": bytes.fromhex,
     "int": int,
+    "bool": lambda text: bool(("false", "true").index(text.lower())),
+    # A large `int` is a valid key, and `float` would round it.
+    "float": lambda text: int(text) if text.lstrip("-").isdigit() else float(text),
+    "Decimal": Decimal,
     "UUID": UUID,
     "date": date.fromisoformat,
     "datetime": datetime.fromisoformat,
@@ -74,7 +79,7 @@ def parse_key(layout: KeyLayout, texts: list[str]) -> bytes:
             KeyCodec(part, "the table").pack(_PARSERS.get(part.kind, str)(text))
             for part, text in zip(parts[: len(texts)], texts, strict=True)
         )
-    except (ValueError, TypeError):
+    except (ValueError, TypeError, ArithmeticError):
         has_time = any(part.kind == "datetime" for part in parts)
         advice = ". A datetime needs an offset, as in 2030-01-31T12:00Z" if has_time else ""
         raise ConfigError(f"{' '.join(texts):.100} is not a {_key_hint(layout)}{advice}") from None

@@ -7,14 +7,19 @@ MessagePack does not keep that order, so keys have a separate encoding:
   "ab".
 - An `int` begins with a byte for its sign and its length: -1 is 7F FF, 5 is 81 05, and 256 is 82 01
   00.
+- A `bool` is one byte.
+- A `float` is its 8 bytes, with some bits inverted so that negative numbers sort first. An `int` is
+  valid, too. Its distance to the nearest `float` follows, which is 0 up to 2**53.
+- A `Decimal` is a byte for its sign, its exponent, and its digits without trailing zeros. An `int`
+  is valid, too. No arithmetic is used, so the decimal context has no influence.
 - A `date` is stored as an `int`, and a `UUID` as its 16 bytes.
 - A `datetime` is an `int`: the microseconds since 1970 in UTC.
 - A member of an enum is stored as its value if all values are `int` or all are `str`, and otherwise
   as its name.
 - A tuple is its encoded items, joined. So ("a", 5) is 61 00 00 81 05.
 
-A `Literal` or a named tuple of these types is also supported. Another type of keys, such as `float`
-or `bool`, raises ConfigError when the codec is built. A key of a wrong type raises TypeError.
+A `Literal` or a named tuple of these types is also supported. Another type of keys, such as `time`,
+raises ConfigError when the codec is built. A key of a wrong type raises TypeError, and so does NaN.
 `pack_prefix` encodes the beginning of a key, for a range of keys.
 
 `KeyLayout` describes a type of keys as data, and `FieldLayout` a whole field. The store keeps these
@@ -22,16 +27,18 @@ descriptions, so that a tool can decode keys without the user's class.
 
 Invariants:
 
-- Equal keys have equal bytes. So the zone of a `datetime` is not stored.
+- Equal keys have equal bytes. So the zone of a `datetime`, the sign of a zero and the trailing
+  zeros of a `Decimal` are not stored, and an `int` returns as the equal `float` or `Decimal`.
 - If `sorted` can sort the keys, the bytes have the same order. Otherwise each operation that
   depends on the order raises TypeError. For that, a `datetime` without a zone is never valid,
   because Python cannot compare it with one that has a zone. The members of a plain `Enum` are valid
   keys, but `check_order` and `check_range` refuse to select records by their order.
 - No encoded key is a prefix of another one of the same type. So tuples sort item by item, and all
   tuples with the same first items are one range.
-- A stored key returns as it was: `check_stored` refuses a `datetime` that is not in UTC, and a
-  named tuple of another class. It also refuses a value that a `Literal` lacks. The other methods
-  accept these keys. A lookup or a bound is not stored, and an earlier release can have stored
+- A stored key returns as it was: `check_stored` refuses a `datetime` that is not in UTC, a
+  `Decimal` such as 1.50, which would print as 1.5, and a named tuple of another class. It also
+  refuses a value that a `Literal` lacks. The other methods accept these keys. A lookup or a bound
+  is not stored, the record has the exact value for an index, and an earlier release can have stored
   another value of the `Literal`.
 - The bytes do not say which type they have. Decoding needs the type annotation, or the stored
   `KeyLayout`.
@@ -39,8 +46,11 @@ Invariants:
 
 from __future__ import annotations
 
+import math
+import struct
 from collections.abc import Callable, Sequence
 from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
 from enum import Enum, Flag
 from itertools import pairwise
 from typing import Any, Final, Literal, NamedTuple, get_args, get_origin
@@ -59,6 +69,23 @@ from raftify.objects.values.forms.scalars import real_class
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_DOUBLE: Final = struct.Struct(">d")
+_SIGN_BIT: Final = 1 << 63
+_ALL_BITS: Final = (1 << 64) - 1
+#: For `bytes.translate`. It reverses the order of encodings of which none is a prefix of another.
+_INVERTED: Final = bytes(reversed(range(256)))
+#: A digit of a `Decimal` is half a byte. The value 0 ends the digits, so each digit is raised by 1.
+_RAISE_DIGITS: Final = str.maketrans("0123456789", "123456789a")
+#: The first byte of a `Decimal`.
+_MINUS_INFINITY: Final = b"\1"
+_NEGATIVE: Final = b"\2"
+_ZERO: Final = b"\3"
+_POSITIVE: Final = b"\4"
+_INFINITY: Final = b"\5"
+_WITHOUT_DIGITS: Final = {_MINUS_INFINITY: "-Infinity", _ZERO: "0", _INFINITY: "Infinity"}
+#: A whole `Decimal` with up to this number of digits returns as 100, and not as 1E+2.
+_MAX_PLAIN_DIGITS: Final = 100
+_NAN: Final = "NaN has no order, and is not equal to itself: use None for a missing number"
 
 
 class KeyLayout(Struct, omit_defaults=True):
@@ -136,6 +163,68 @@ def _unpack_int(data: bytes, offset: int) -> tuple[int, int]:
     return (number if size >= 0 else number - (1 << -size * 8)), end
 
 
+def _unpack_bool(data: bytes, offset: int) -> tuple[bool, int]:
+    return (False, True)[data[offset]], offset + 1
+
+
+def _pack_float(key: float) -> bytes:
+    nearest = float(key) + 0.0  # the addition turns -0.0 into 0.0
+    if math.isnan(nearest):
+        raise ValueError(_NAN)
+    bits = int.from_bytes(_DOUBLE.pack(nearest))
+    bits ^= _ALL_BITS if nearest < 0 else _SIGN_BIT
+    distance = 0 if nearest == key else int(key) - int(nearest)
+    return bits.to_bytes(_DOUBLE.size) + _pack_int(distance)
+
+
+def _unpack_float(data: bytes, offset: int) -> tuple[float, int]:
+    distance, end = _unpack_int(data, offset + _DOUBLE.size)
+    bits = int.from_bytes(data[offset : offset + _DOUBLE.size])
+    bits ^= _SIGN_BIT if bits & _SIGN_BIT else _ALL_BITS
+    (nearest,) = _DOUBLE.unpack(bits.to_bytes(_DOUBLE.size))
+    return (int(nearest) + distance if distance else nearest), end
+
+
+def _pack_decimal(key: Decimal | int) -> bytes:
+    number = Decimal(key)
+    if number.is_nan():
+        raise ValueError(_NAN)
+    if number.is_infinite():
+        return _MINUS_INFINITY if number.is_signed() else _INFINITY
+    if number.is_zero():
+        return _ZERO
+    digits = "".join(map(str, number.as_tuple().digits)).rstrip("0").translate(_RAISE_DIGITS)
+    end = "0" if len(digits) % 2 else "00"
+    magnitude = _pack_int(number.adjusted()) + bytes.fromhex(digits + end)
+    if number.is_signed():
+        return _NEGATIVE + magnitude.translate(_INVERTED)
+    return _POSITIVE + magnitude
+
+
+def _unpack_decimal(data: bytes, offset: int) -> tuple[Decimal, int]:
+    sign = data[offset : offset + 1]
+    if sign not in (_NEGATIVE, _POSITIVE):
+        return Decimal(_WITHOUT_DIGITS[sign]), offset + 1
+    if sign == _NEGATIVE:
+        data = data.translate(_INVERTED)
+    magnitude, start = _unpack_int(data, offset + 1)
+    text = data[start:].hex()
+    digits = [int(digit, 16) - 1 for digit in text[: text.index("0")]]
+    end = start + len(digits) // 2 + 1
+    if magnitude < _MAX_PLAIN_DIGITS:
+        digits += [0] * max(0, magnitude + 1 - len(digits))
+    return Decimal((int(sign == _NEGATIVE), digits, magnitude + 1 - len(digits))), end
+
+
+def _check_stored_decimal(key: Decimal | int) -> None:
+    _, digits, exponent = Decimal(key).as_tuple()
+    if isinstance(exponent, int) and exponent < 0 and digits[-1] == 0:
+        raise ValueError(
+            "a Decimal would return without the zeros at its end, because equal numbers are one "
+            "key: call `normalize()`, and put the number with its zeros into the value"
+        )
+
+
 def _unpack_date(data: bytes, offset: int) -> tuple[date, int]:
     day, end = _unpack_int(data, offset)
     return date.fromordinal(day), end
@@ -162,6 +251,9 @@ _SIMPLE: Final = {
             (str, lambda key: _pack_bytes(key.encode()), _unpack_str),
             (bytes, _pack_bytes, _unpack_bytes),
             (int, _pack_int, _unpack_int),
+            (bool, lambda key: bytes([key]), _unpack_bool),
+            (float, _pack_float, _unpack_float),
+            (Decimal, _pack_decimal, _unpack_decimal),
             (UUID, lambda key: key.bytes, lambda d, at: (UUID(bytes=d[at : at + 16]), at + 16)),
             (real_class(date), lambda key: _pack_int(key.toordinal()), _unpack_date),
             (real_class(datetime), _pack_datetime, _unpack_datetime),
@@ -172,16 +264,22 @@ _SIMPLE: Final = {
 
 def _pack(part: _Part, key: object) -> bytes:
     """Check the type of `key`, and return its bytes. Raise ValueError for another type."""
-    # Any tuple is valid for a named tuple, and the reverse, because a dict treats them as equal.
     is_exact = type(key) is part.kind or real_class(type(key)) is part.kind
-    if not is_exact and not (part.parts and isinstance(key, tuple)):
+    if not is_exact and not _is_equivalent(part, key):
         raise ValueError(describe_wrong_type(part.kind.__name__, key, [part.kind]))
     return part.pack(key)
 
 
+def _is_equivalent(part: _Part, key: object) -> bool:
+    """Return True if `key` has another class than the hint, but a dict would find it."""
+    if part.parts:  # any tuple is valid for a named tuple, and the reverse
+        return isinstance(key, tuple)
+    return type(key) is int and part.kind in (float, Decimal)
+
+
 def _needs_check(part: _Part) -> bool:
     """Return True if `_check_stored` can refuse a key."""
-    return bool(part.literals or part.parts) or part.layout.kind == "datetime"
+    return bool(part.literals or part.parts) or part.layout.kind in ("datetime", "Decimal")
 
 
 def _check_stored(part: _Part, key: Any) -> None:
@@ -191,6 +289,8 @@ def _check_stored(part: _Part, key: Any) -> None:
         raise ValueError(f"expected {expected}, not {short_repr(key)}")
     if part.parts:
         _check_stored_tuple(part, key)
+    elif part.kind is Decimal:
+        _check_stored_decimal(key)
     # Without a date, only a zone with a fixed offset has an offset. So this accepts each class for
     # UTC, but not London in winter.
     elif part.layout.kind == "datetime" and key.tzinfo.utcoffset(None) != timedelta():
@@ -310,8 +410,8 @@ def _part_of(declared: Any, place: str) -> _Part:
             return _part_of_enum(hint, place)
     raise ConfigError(
         f"{place} has keys of the type {getattr(hint, '__name__', hint)}, which have no stored "
-        "order. Use str, bytes, int, UUID, date, datetime, an enum, or a tuple of them with a "
-        "fixed length"
+        "order. Use str, bytes, int, bool, float, Decimal, UUID, date, datetime, an enum, or a "
+        "tuple of them with a fixed length"
     )
 
 
@@ -390,7 +490,7 @@ class KeyCodec:
         """Return the key that begins at `offset`, or raise MalformedMessage."""
         try:
             key, end = self._part.unpack(data, offset)
-        except (ValueError, OverflowError, LookupError):
+        except (ValueError, ArithmeticError, LookupError):
             end = -1
         if end != len(data):
             raise MalformedMessage(f"cannot decode the key {data[offset:]!r:.60} of {self.place}")

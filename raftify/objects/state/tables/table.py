@@ -46,6 +46,7 @@ from collections.abc import (
 )
 from copy import deepcopy
 from datetime import date
+from decimal import Decimal
 from enum import Enum
 from itertools import islice
 from types import MappingProxyType
@@ -61,7 +62,7 @@ from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import COUNT, MAX_KEY_BYTES, Changes, after_prefix
 from raftify.objects.values.shape import Field
 
-TableKey: TypeAlias = "str | bytes | int | UUID | date | Enum | tuple[TableKey, ...]"
+TableKey: TypeAlias = "str | bytes | float | Decimal | UUID | date | Enum | tuple[TableKey, ...]"
 
 K = TypeVar("K", bound=TableKey)
 V = TypeVar("V")
@@ -85,7 +86,7 @@ class Table(MutableMapping[K, V]):
             accounts: Table[str, Account]
 
     The records are on disk, and a command pays only for those that it uses. Keys are `str`,
-    `bytes`, `int`, `UUID`, dates, enums, and tuples of them, with at most about 500 bytes.
+    `bytes`, numbers, `UUID`, dates, enums, and tuples of them, with at most about 500 bytes.
 
     - A command can change a value in place: `self.accounts[name].balance += 1`.
     - Each record is stored separately, so a command fails if it stores one mutable object in two
@@ -98,10 +99,11 @@ class Table(MutableMapping[K, V]):
     - `popitem` fails, because the order of insertion is not stored. Use `first` or `last`.
 
     Raises:
-        CommandFailed, QueryFailed: a key does not match the type hint, or is a `datetime` without
-            a zone. An assignment also needs a `datetime` in UTC, and one of the values of a
-            `Literal`. Members of a plain `Enum` have no order, so they are refused with bounds,
-            `reverse`, `limit`, `first` and `last`. The method fails even if it catches the error.
+        CommandFailed, QueryFailed: a key does not match the type hint, is NaN, or is a `datetime`
+            without a zone. An assignment also needs a `datetime` in UTC, a `Decimal` without zeros
+            at the end of its fraction, and one of the values of a `Literal`. Members of a plain
+            `Enum` have no order, so they are refused with bounds, `reverse`, `limit`, `first` and
+            `last`. The method fails even if it catches the error.
         TypeError: the same, if a test uses the table of `Bank()` directly.
         ConfigError: a new key is too long, or the table or one of its iterators is used after its
             command or read.
