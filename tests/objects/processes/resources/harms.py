@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ctypes
+import mmap
 import os
 import socket
 import subprocess
@@ -102,3 +103,10 @@ class Harms(Ledger):
     @command
     def allocate(self, size: int) -> None:
         bytes(size)  # the pages are not touched
+
+    @query(time_limit=120)
+    def harm_with_shared_memory(self, harm: Harm, mebibytes: int) -> None:
+        with mmap.mmap(-1, mebibytes << 20) as memory:
+            for _ in range(mebibytes):
+                memory.write(bytes(1 << 20))
+            harm.run()

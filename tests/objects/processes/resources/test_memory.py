@@ -1,12 +1,16 @@
-"""The limit of a cgroup, and the choice of the child to kill."""
+"""The limit of a cgroup, the size of a child, and the choice of the child to kill."""
 
 from __future__ import annotations
 
+import subprocess
+import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from raftify.objects.processes.memory import choose_victims, memory_limit
+from tests.objects.processes.resources import small_template
 from tests.support.programs import needs_proc
 
 MIB = 1 << 20
@@ -53,3 +57,37 @@ def test_the_largest_child_is_killed_but_the_one_for_commands_has_priority(
     """The first size is that of the child for commands."""
     by_pid = {pid: size * MIB for pid, size in enumerate(sizes)}
     assert [*choose_victims(by_pid, [0], 1000 * MIB)] == victims
+
+
+@pytest.fixture(scope="module")
+def template() -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-m", small_template.__name__]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as process:
+        yield process
+
+
+@needs_proc
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("code", "outcome"),
+    [
+        ("anonymous_map", "killed"),
+        ("named_map", "killed"),
+        ("written_memfd", "killed"),
+        ("copied_pages", "killed"),
+        ("memory_shared_with_forks", "killed"),
+        ("closed_memfd", "spared"),
+        ("closed_map", "spared"),
+        ("untouched_map", "spared"),
+        ("records_on_tmpfs", "spared"),
+        ("replaced_records", "spared"),
+        ("idle_forks", "spared"),
+    ],
+)
+def test_a_child_counts_with_the_memory_that_it_has_added_and_is_not_scanned_while_idle(
+    template: subprocess.Popen[str], code: str, outcome: str
+) -> None:
+    assert template.stdout is not None
+    print(code, file=template.stdin, flush=True)
+    assert template.stdout.readline().split() == [outcome, "0"]

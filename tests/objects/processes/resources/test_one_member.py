@@ -136,6 +136,16 @@ async def test_an_effect_fails_alone_beyond_the_budget(member: Running, tmp_path
     assert await member.client.call(Harms.processes) == processes
 
 
+async def test_a_query_that_fills_shared_memory_fails_alone(
+    member: Running, tmp_path: Path
+) -> None:
+    harm = Harm(str(tmp_path / "query"))
+    with pytest.raises(QueryFailed, match="too much memory"):
+        await member.client.read(Harms.harm_with_shared_memory, harm, BUDGET_MIB + 20)
+    (tmp_path / "end").touch()
+    await member.client.read(Harms.harm_with_shared_memory, harm, BUDGET_MIB // 4)
+
+
 async def test_the_memory_of_a_program_counts_for_its_child(
     member: Running, tmp_path: Path
 ) -> None:
