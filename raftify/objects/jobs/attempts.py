@@ -8,9 +8,13 @@ command for an effect's result accepts an `EffectFailure`, that command gets the
 
 An attempt can also be *unfinished*: a timer exceeds its time limit or loses its child process, or a
 term ends during the attempt, and its leader does not report that it has survived. The third
-unfinished attempt ends a job like its last failure. A crash interrupts all running jobs, and any of
-them can be the cause. So a job with unfinished attempts is a *suspect*. A suspect timer is claimed
-without other timers. The last attempt of a suspect does not overlap with any other suspect.
+unfinished attempt ends a job like its last failure. But an operator or a fault can kill several
+leaders during a correct job, and the records look the same. So if lost leaders are the only
+evidence, the fifth one ends the job.
+
+A crash interrupts all running jobs, and any of them can be the cause. So a job with unfinished
+attempts is a *suspect*. A suspect timer is claimed without other timers. The last attempt of a
+suspect does not overlap with any other suspect. With threads, none of its attempts does.
 
 An effect that loses its child process stops no leader. `steps.py` counts that as an ordinary
 failure, if the job was alone in that process.
@@ -18,12 +22,15 @@ failure, if the job was alone in that process.
 A job can also stop its leader cleanly, but usually an operator does that. So the first ten clean
 stops during the attempts of a job are excused. Each later one makes the attempt unfinished.
 
-With threads, a job can really stop its leader, so its second lost leader ends it. For example, the
-effects A and B run on node 1, and A crashes the process. Node 2 finds both still RUNNING, and runs
-them one after the other. B succeeds, and A crashes node 2, too, and becomes a dead letter.
+With threads, a job can really stop its leader. So after its second lost leader, it runs only while
+the cluster has a *spare voter*: a majority would remain without the leader, or no voter is missing.
+For example, the effects A and B run on node 1 of five, and A crashes the process. Node 2 finds both
+still RUNNING, and runs them one after the other. B succeeds, and A crashes node 2, too. A third
+crash would stop the cluster, so A waits until node 1 or node 2 is back.
 
 Invariants:
 
+- With threads, no attempt begins without a spare voter after the job's second lost leader.
 - An attempt counts against a job only if the job can have caused its end. It does not count if the
   leader has survived it, if a pause has prevented it, or if the storage quota has refused its
   changes. The failure of a timer does not count while the clock is not set. The exception is the
@@ -60,9 +67,12 @@ MAX_FAILURES: Final = 10
 #: A job also becomes a dead letter after this number of attempts that did not end, for example by
 #: a crash or the time limit. The limit is low, because each such attempt stops all commands.
 MAX_UNFINISHED: Final = 3
-#: With threads, a job ends after this number of lost leaders, because it can be the cause. The
-#: limit 1 would end correct jobs at each crash.
-_MAX_LOST_WITH_THREADS: Final = 2
+#: A job without other unfinished attempts ends after this number of lost leaders. A lower limit
+#: would end correct jobs in a series of crashes. A faulty job causes this number of elections.
+_MAX_LOST: Final = 5
+#: With threads, a job needs a spare voter after this number of lost leaders. With the limit 1, the
+#: jobs of a crashed leader of three members would wait for its return.
+_LOST_WITHOUT_SPARE: Final = 2
 #: This number of clean stops of its leaders does not count against a job. A rolling restart can
 #: interrupt a long job once for each voter, so this is enough for two restarts of five voters.
 _EXCUSED_STOPS: Final = 10
@@ -171,13 +181,18 @@ class Attempts:
         return [term for term in terms if term not in excused]
 
     def unfinished(self, job: JobRecord) -> int:
-        """Return the number of the unfinished attempts that count against a job."""
+        """Return the weight of a job's unfinished attempts. `MAX_UNFINISHED` ends the job."""
         lost = len(self.counted_terms(job))
-        count = job.unfinished + lost
-        if lost and self.has_threads:
-            # The first lost leader leaves one attempt.
-            return max(count, MAX_UNFINISHED - _MAX_LOST_WITH_THREADS + lost)
-        return count
+        if not lost:
+            return job.unfinished
+        excused = 0 if job.unfinished else _MAX_LOST - MAX_UNFINISHED
+        # A lost leader always makes a suspect. With threads, each attempt runs like the last one.
+        lowest = MAX_UNFINISHED - 1 if self.has_threads else 1
+        return max(job.unfinished + lost - excused, lowest)
+
+    def needs_spare_voter(self, job: JobRecord) -> bool:
+        """Return True if `job` must run only while the cluster can lose its leader."""
+        return self.has_threads and len(self.counted_terms(job)) >= _LOST_WITHOUT_SPARE
 
     def wait_for_time(self, job: JobRecord, **values: object) -> None:
         """Return a job to the queue for its `time`, for example after a step back of the clock."""

@@ -53,6 +53,8 @@ from raftify.objects.store.jobs import (
 
 #: Seconds for which a job waits for the report of a former leader, before a lost attempt ends it.
 _REPORT_SECONDS: Final = 10.0
+#: Seconds between two claims while a job waits for a spare voter, whose return wakes no scheduler.
+_SPARE_VOTER_INTERVAL: Final = 1.0
 #: One `Claim` takes at most this number of timers, and of jobs of each effect.
 _CLAIM_JOBS: Final = 64
 #: A `Claim` takes no further job after its jobs have exceeded these bytes, because it writes each
@@ -63,6 +65,10 @@ _SWEEP_JOBS: Final = 500
 #: About the bytes of a job's records without its calls.
 _JOB_BYTES: Final = 512
 _LOST: Final = "its leader crashed, was blocked or became unreachable during the attempt"
+_NO_SPARE_VOTER: Final = (
+    "several leaders have failed during its attempts, and one more failure would stop the cluster, "
+    "so it waits: start the missing members, or remove them"
+)
 _STOPPED: Final = "its leaders have stopped cleanly during many attempts: check if it stops them"
 _INTERRUPTED: Final = "its last attempt was interrupted, for example by a change of the leader"
 
@@ -78,6 +84,7 @@ class Claim(Struct, array_like=True, tag=True):
         term: the term of this leader.
         prefers_trial: the trial of a backoff goes before the other timers that are due.
         has_threads: this leader runs the jobs in its own process, so they can stop it.
+        lacks_spare_voter: a voter is missing, and no majority would remain without this leader.
     """
 
     busy: dict[str, int] = {}
@@ -86,6 +93,7 @@ class Claim(Struct, array_like=True, tag=True):
     term: int = 0
     prefers_trial: bool = False
     has_threads: bool = False
+    lacks_spare_voter: bool = False
 
 
 class Claimed(Struct, array_like=True):
@@ -131,6 +139,7 @@ class Claimer:
         self._claimed_bytes = 0
         #: The highest number of unfinished attempts among the jobs that run.
         self._running_unfinished = 0
+        self._lacks_spare_voter = False
 
     def run(self, step: Claim) -> Claimed:
         """Begin the attempts of the jobs that are due, and return them."""
@@ -147,6 +156,7 @@ class Claimer:
             return claimed
         self._attempts.term = step.term
         self._attempts.has_threads = step.has_threads
+        self._lacks_spare_voter = step.lacks_spare_voter
         suspects = filter(None, (self._jobs.find(name, key) for key, name in step.suspects.items()))
         self._running_unfinished = max(map(self._attempts.unfinished, suspects), default=0)
         if self._attempts.is_clock_unset:
@@ -296,7 +306,7 @@ class Claimer:
                 claimed.next_elapsed = min(claimed.next_elapsed, time)
                 break
             if (job := self._jobs.get(name)) is not None and job.key not in running:
-                if self._must_wait(job):
+                if self._must_wait(job, claimed):
                     continue
                 yield job
                 # This queue gets only half of a claim. It also has the jobs without a time, and
@@ -308,19 +318,26 @@ class Claimer:
             if time > self._now:
                 claimed.next_time = min(claimed.next_time, time)
                 break
-            if (job := self._jobs.get(name)) is not None and not self._must_wait(job):
+            if (job := self._jobs.get(name)) is not None and not self._must_wait(job, claimed):
                 yield job
 
-    def _must_wait(self, job: JobRecord) -> bool:
-        """Return True if `job` and a running job are suspects, and one has its last attempt.
+    def _must_wait(self, job: JobRecord, claimed: Claimed) -> bool:
+        """Return True if `job` waits for a spare voter, or for the end of another suspect.
 
-        A crash would not show which of the two has caused it. The end of the running job leads to
-        the next `Claim`.
+        Two suspects do not overlap if one has its last attempt, because a crash would not show
+        which of the two has caused it. The end of the running job leads to the next `Claim`.
         """
+        # `_begin_attempt` first ends a lost attempt, because that can also end the job.
+        if job.state is not JobState.RUNNING and self._waits_for_voter(job):
+            claimed.next_elapsed = min(claimed.next_elapsed, self._elapsed + _SPARE_VOTER_INTERVAL)
+            return True
         if not self._running_unfinished:
             return False
         own = self._attempts.unfinished(job)
         return own > 0 and max(own, self._running_unfinished) >= MAX_UNFINISHED - 1
+
+    def _waits_for_voter(self, job: JobRecord) -> bool:
+        return self._lacks_spare_voter and self._attempts.needs_spare_voter(job)
 
     def _begin_attempt(self, job: JobRecord) -> JobRecord | None:
         """Mark a due job as RUNNING, and return it. Return None if it must not run now."""
@@ -339,6 +356,9 @@ class Claimer:
             else:
                 # The report of the former leader can arrive after the first claim of this one.
                 self._attempts.change(job, lost=lost, retry_at=self._elapsed + _REPORT_SECONDS)
+            return None
+        if self._waits_for_voter(job):
+            self._attempts.change(job, state=JobState.DELAYED, lost=lost, error=_NO_SPARE_VOTER)
             return None
         # An earlier attempt began on a clock that was ahead. Wait until the time has really come.
         if job.time > self._now:

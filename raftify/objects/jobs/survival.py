@@ -22,6 +22,9 @@ A job can also cost its leader the role without a crash, by blocking the event l
 the GIL. So the member watches its event loop while attempts are open. It sends no report if the
 loop was blocked shortly before the end of the term. A pause of the whole process looks the same.
 
+Without reports, a job can be the cause of each lost leader. `lacks_spare_voter` tells the claims
+whether the cluster would survive the loss of this leader, too.
+
 Invariants:
 
 - A member sends no report for a term whose attempts have all ended.
@@ -117,6 +120,23 @@ class SurvivalReports:
             task.add_done_callback(self._sending.discard)
             self._background.add(task, "report the attempts of jobs")
         self._open.clear()
+
+    def lacks_spare_voter(self) -> bool:
+        """Return True if a voter is missing, and no majority would remain without this leader."""
+        metrics = self._raft.metrics()
+        # `matched` shows an answer in this term. The last contact can be older than the election.
+        active = {
+            peer.node_id
+            for peer in metrics.peers.values()
+            if peer.matched and peer.last_contact_seconds is not None
+            if peer.last_contact_seconds < self._unit
+        }
+        conf = metrics.membership.conf_state
+        for voters in set(conf.voters), set(conf.voters_outgoing):
+            is_complete = voters <= {metrics.node_id, *active}
+            if not is_complete and len(voters & active) <= len(voters) // 2:
+                return True
+        return False
 
     async def finish(self) -> None:
         """Wait until each report is stored or has failed once more. The member stops."""

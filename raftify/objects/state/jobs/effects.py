@@ -198,9 +198,8 @@ def effect(
         attempts: the maximum number of attempts, including those that a change of the leader
             interrupts. So with 1, the effect never runs twice, unless an operator retries it or
             restores a backup. With None, the effect can fail ten times, and a transfer or a clean
-            stop of the leader does not count. In both cases, the third crash of a leader during an
-            attempt ends the job, and with threads the second one.
-            The delay between attempts begins with 1 s, and doubles up to
+            stop of the leader does not count. In both cases, the fifth crash of a leader during an
+            attempt ends the job. The delay between attempts begins with 1 s, and doubles up to
             10 min. After the last attempt, the job is a dead letter: it stays stored until an
             operator retries or drops it. But if `schedule(...).then(command)` has named a command
             that accepts an `EffectFailure`, that command gets the failure instead.
