@@ -29,7 +29,7 @@ class ErrorReason(StrEnum):
     #: PeerRejected: the node runs another program than the client requires.
     OTHER_PROGRAM = "other program"
     #: PeerUnreachable: a query was sent, and the connection has ended before its response.
-    #: QueryFailed: likewise, and the query was not repeated, because it may have stopped the node.
+    #: ProposalDropped: likewise, and the query is not repeated, as it may have stopped the node.
     RESPONSE_LOST = "response lost"
     #: PeerUnreachable: the server accepted the connection, and closed it during the TLS handshake.
     CLOSED_IN_TLS_HANDSHAKE = "closed in TLS handshake"

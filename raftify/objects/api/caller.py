@@ -226,8 +226,9 @@ class StateCaller(Generic[S]):
         Raises:
             Exception: one of the query's `raises`, or any exception of a function without @query.
             QueryFailed: the read changed the state, the query raised another exception or exceeded
-                its time limit, or the member has a release that cannot read the data. On a client,
-                also if a member that uses threads has frozen or ended during the query.
+                its time limit, or the member has a release that cannot read the data.
+            ProposalDropped: on a client, a member that uses threads has frozen or ended during the
+                query. Read again later, but not without a limit: the query can be the cause.
             ConfigError: an argument is invalid, a method of the class has no @query, or a client
                 got another function.
             NoLeader, DeadlineExceeded: no response within the timeout.

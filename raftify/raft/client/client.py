@@ -474,8 +474,8 @@ class RaftServiceClient(MembershipChanges):
                 A minor release can change this argument.
 
         Raises:
-            QueryFailed: the state machine has no `query`, or `query` raised an exception. With
-                `can_crash`, also if the member has fallen silent.
+            QueryFailed: the state machine has no `query`, or `query` raised an exception.
+            ProposalDropped: with `can_crash`, the member has fallen silent. Read again later.
             PeerUnreachable: with `stale`, no member with a usable state answered within `timeout`.
         """
         question = data if type(data) is bytes else payload(data, "a query")

@@ -3,9 +3,11 @@
 A read has no effect, so a client normally repeats it on another member if its response is lost. But
 a query can run code of an application in the member's process (`lacks_isolation` of the state
 machine). If that code holds the GIL or crashes, each repetition stops one more member, and one call
-stops the cluster. So such a query fails with QueryFailed if its member has received it, and then
-falls silent. The client cannot tell this from another failure of the member during the query. If
-the connection breaks, and the member then answers a question, the query is repeated as usual.
+stops the cluster. So such a query fails if its member has received it, and then falls silent. The
+client cannot tell this from another failure of the member during the query, which is more common.
+So the error is ProposalDropped: a later repetition by the program can help. Its reason
+`RESPONSE_LOST` prevents the automatic repetition (`is_retryable`). If the connection breaks, and
+the member then answers a question, the query is repeated as usual.
 
 A member can also be dead before the query is sent. A machine without power sends no error, so the
 connection still accepts the query. Therefore the client sends the query only to a member that has
@@ -29,7 +31,7 @@ import asyncio
 import math
 from typing import Final
 
-from raftify.errors import PeerUnreachable, QueryFailed
+from raftify.errors import PeerUnreachable, ProposalDropped
 from raftify.errors.reasons import ErrorReason
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
 from raftify.raft.transport.interface import RemoteNode
@@ -76,7 +78,7 @@ class CrashGuard:
         """Make one attempt of a query on `node`, which is a connection to `address`.
 
         Raises:
-            QueryFailed: also if the query may have stopped the member.
+            ProposalDropped: also if the query may have stopped the member.
             PeerUnreachable: the query can be sent to another member.
         """
         now = asyncio.get_running_loop().time
@@ -113,11 +115,11 @@ class CrashGuard:
         return after is not None and after.node_id == before.node_id
 
 
-def fell_silent(address: str) -> QueryFailed:
+def fell_silent(address: str) -> ProposalDropped:
     """Return the error for a query that may have stopped the member at `address`."""
-    return QueryFailed(
-        f"the member at {address} has frozen, ended or become unreachable during the query. The "
-        "query can be the cause, so it was not sent to another member: read again if that member's "
-        "log shows another cause. With `subprocess=True`, a query cannot stop a member, and the "
-        "client repeats it"
+    return ProposalDropped(
+        f"the member at {address} has frozen, ended or become unreachable during the query: read "
+        "again later. The query can be the cause, so it was not sent to another member: if this "
+        "happens again, see that member's log. With `subprocess=True`, a query cannot stop a "
+        "member, and the client repeats it"
     )._with_reason(ErrorReason.RESPONSE_LOST)

@@ -27,7 +27,8 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from raftify.errors import DeadlineExceeded, QueryFailed, RaftifyError
+from raftify.errors import DeadlineExceeded, ProposalDropped, QueryFailed, RaftifyError
+from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import name_timeout
 from raftify.raft.client.crash_guard import CrashGuard, fell_silent
 from raftify.raft.client.endpoints import PROBE_TIMEOUT, EndpointTracker
@@ -77,7 +78,9 @@ class SpreadReads:
                 # After QueryFailed, the member works, but its release may lack this query.
                 if self._address == address and not isinstance(error, QueryFailed):
                     self._address = ""
-                may_run = isinstance(error, QueryFailed | DeadlineExceeded)
+                may_run = isinstance(error, QueryFailed | DeadlineExceeded) or (
+                    isinstance(error, ProposalDropped) and error.reason is ErrorReason.RESPONSE_LOST
+                )
                 if may_run and guard is not None and guard.is_exposed(address):
                     await self._check_survival(address, started + timeout - now())
         asked, has_leader = now(), endpoints.leader is not None
@@ -91,7 +94,7 @@ class SpreadReads:
         return result
 
     async def _check_survival(self, address: str, seconds_left: float) -> None:
-        """Raise QueryFailed if the member does not answer after it has received a query."""
+        """Raise ProposalDropped if the member does not answer after it has received a query."""
         if not await self._endpoints.is_answering(address, min(seconds_left / 2, PROBE_TIMEOUT)):
             if self._address == address:
                 self._address = ""
