@@ -8,6 +8,7 @@ command can run again, for example after a failover, but the command takes effec
     store/     the records of a member: the state machine of layer 1. It runs no code of the user
     state/     `State` and `Table`: runs one command or read on records
     jobs/      timers, periodic commands, effects and idempotency keys
+    upgrades/  converts the records for another release: migrations, passes and the switch
     leader/    executes the requests of all callers, and appends their changes to the log
     watch/     the recent changes of a member, and `Change`
     processes/ the child processes that run the code of the class

@@ -21,15 +21,10 @@ KEY_PREFIX: Final = b"\xc1k"
 #: Begins an operator's request to retry, drop or resume jobs. An encoded `Operate` follows,
 #: or the `Survived` of a former leader.
 OPERATE_PREFIX: Final = b"\xc1jobs"
-#: Begins an operator's request to accept a shape. "?" or "!" and the name of the shape follow.
-ACCEPT_PREFIX: Final = b"\xc1accept"
 #: Begins the query or an administrator's request for a page of records, and its response. A
 #: `PageRequest` or a `RecordPage` follows.
 PAGE_PREFIX: Final = b"\xc1records"
 #: A complete query with an empty response. It waits until the member can answer queries.
 EMPTY_QUERY: Final = b"\xc1empty"
-#: The complete query for `ShapeView.refused_key`. A member asks only itself, and refuses it from
-#: other callers.
-DICTS_QUERY: Final = b"\xc1dicts"
 #: The complete query for `ChangeHistory.position`.
 POSITION_QUERY: Final = b"\xc1position"

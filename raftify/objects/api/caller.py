@@ -41,6 +41,7 @@ from raftify.errors import (
     NodeStopped,
     RaftifyError,
     ShapeMismatch,
+    Upgrading,
 )
 from raftify.errors.arguments import check_bool, check_int, seconds
 from raftify.errors.debuggers import has_debugged_within
@@ -266,8 +267,9 @@ class StateCaller(Generic[S]):
         """Send an encoded query, and return the encoded result.
 
         A client reads on the leader. A leader whose class cannot read the data answers with
-        ShapeMismatch, and soon transfers its leadership. So a client repeats the query for two
-        election timeouts, but for at most half of its timeout. `Member` replaces this method.
+        ShapeMismatch or Upgrading, and may soon transfer its leadership. So a client repeats the
+        query for two election timeouts, but for at most half of its timeout. `Member` replaces
+        this method.
         """
         target, _ = self._connected()
         timeout = self._timeout or self._config.proposal_timeout
@@ -281,7 +283,7 @@ class StateCaller(Generic[S]):
         while True:
             try:
                 return await query(data, timeout=remaining)
-            except ShapeMismatch:
+            except (ShapeMismatch, Upgrading):
                 handover = start + min(2 * self._config.election_timeout, timeout / 2) - now()
                 if handover <= 0:
                     raise

@@ -19,9 +19,9 @@ A member can get the data of an unrelated class, by a wrong directory or wrong a
 reports that, and refuses reads, watches and the commands of its program. A client needs no such
 check: it uses only nodes with its `program_names`.
 
-`MemberService` runs the pipeline whenever this node leads. On each member, it also starts two
-periodic checks for the node's report: `report_jobs` and `ShapeSwitch.check_dicts`. When the `Raft`
-stops for any reason, a task ends the watches, the reads, the pipeline and the threads.
+`MemberService` runs the pipeline whenever this node leads. On each member, it also starts
+`report_jobs`, a periodic check for the node's report. When the `Raft` stops for any reason, a task
+ends the watches, the reads, the pipeline and the threads.
 
 `Member` has the calls of a `Node` without its start and stop, so that the test tools can use it,
 too. Unlike a client, it can read with a function such as a lambda, and its watches use the local
@@ -66,8 +66,6 @@ from raftify.objects.leader.executor import MAX_ENTRY_BYTES
 from raftify.objects.leader.pipeline import Pipeline
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
 from raftify.objects.prefixes import (
-    ACCEPT_PREFIX,
-    DICTS_QUERY,
     EMPTY_QUERY,
     OPERATE_PREFIX,
     PAGE_PREFIX,
@@ -81,7 +79,7 @@ from raftify.objects.state.transaction import run_function
 from raftify.objects.store.pages import answer_page_query
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
-from raftify.objects.values.methods import failure_message, is_failure, split_call
+from raftify.objects.values.methods import split_call
 from raftify.objects.watch.history import ChangeHistory, WatchRequest, WatchUpdate
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
@@ -101,7 +99,7 @@ _ISOLATION_ADVICE: Final = (
 )
 #: The name in errors of a read that is not code of the program.
 _RECORDS_LABEL: Final = "a read of records"
-_DICTS_LABEL: Final = "the check of the dicts that become tables"
+
 
 _CreateQueryRunners = Callable[[Replica, BackgroundTasks], ReadRunners[ChildQuery]]
 
@@ -176,8 +174,6 @@ class MemberService:
         self._shapes = self._pipeline.shapes
         self._create_reads(environment, clocks)
         self.history = ChangeHistory(raft, partial(self._shapes.check_class, ShapeMismatch))
-        checking = asyncio.create_task(self._shapes.check_dicts(self._refused_key))
-        self._threads.background.add(checking, "check the keys of dicts")
         reporting = report_jobs(raft, definition, clocks.time_and_elapsed, self._read_records)
         self._threads.background.add(asyncio.create_task(reporting), "count the jobs")
         raft.serve(
@@ -261,8 +257,6 @@ class MemberService:
 
     def request(self, data: bytes, caller: Caller, deadline: float) -> Awaitable[bytes]:
         """See `Service.request`."""
-        if data.startswith(ACCEPT_PREFIX):
-            return self._shapes.accept(data, caller)
         if data.startswith(OPERATE_PREFIX):
             step = checked_step(data, caller)
             # The status must show a pause even before the first job.
@@ -319,13 +313,6 @@ class MemberService:
             max_bytes = 0 if id(data) in self._own_queries else self._config.max_grpc_message_bytes
             query = ChildQuery(data, max_bytes)
             self._child_reads.start(query, label, limit, future, self._query_error, arguments)
-
-    async def _refused_key(self) -> str:
-        """Return the result of `ShapeView.refused_key` for the applied records."""
-        future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
-        self._start_code(DICTS_QUERY, _DICTS_LABEL, self._config.proposal_timeout, future)
-        result = await future
-        return failure_message(result) if is_failure(result) else result.decode()
 
     async def _answer_position(self, future: asyncio.Future[bytes]) -> None:
         """Answer with the start of a new watch. This needs a task: after a recovery, it waits."""

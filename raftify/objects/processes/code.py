@@ -118,6 +118,10 @@ def digests_of(definition: Definition) -> dict[str, bytes]:
     # `Shape.name` is a hash of the fields, the types and the version of the class. It omits the
     # defaults, because a default such as `datetime.now()` differs in each process.
     digests = {"the shape of the data": definition.shape.name.encode()}
+    for migration in definition.migrations:
+        digests[f"the migration {migration.__name__}"] = definition_of(
+            migration
+        ).shape.name.encode()
     for name, method in (definition.commands | definition.queries).items():
         code = getattr(inspect.unwrap(method.function), "__code__", None)
         # pytest rewrites `assert` only in the member's process, so such bytecode always differs.

@@ -33,6 +33,7 @@ from raftify.errors import (
     PeerUnreachable,
     RaftifyError,
     ShapeMismatch,
+    Upgrading,
 )
 from raftify.errors.timeouts import has_used_timeout, naming_timeout
 from raftify.raft.client.crash_guard import CrashGuard
@@ -50,6 +51,7 @@ _MEMBER_ERRORS: Final = (
     OutcomeUnknown,
     ShapeMismatch,
     CodeUnavailable,
+    Upgrading,
 )
 
 
@@ -104,7 +106,7 @@ class StaleReads:
     async def _check_round(self, errors: list[RaftifyError], started: float, wait: float) -> None:
         """Raise an error if the `errors` of all addresses show that another round is useless."""
         for error in errors:
-            if isinstance(error, ShapeMismatch | CodeUnavailable):
+            if isinstance(error, ShapeMismatch | CodeUnavailable | Upgrading):
                 raise error
         if any(isinstance(error, PeerRejected) for error in errors):
             await self._endpoints.find_leader(wait)  # it follows a recovered cluster

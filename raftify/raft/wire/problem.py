@@ -47,8 +47,8 @@ class ProblemKind(StrEnum):
     # The state machines of replicated objects and of the coordination service report these kinds.
     #: The member's `State` class cannot use the stored data.
     SHAPE = "shape"
-    #: A dict becomes a table in the member's release, and has a key that the table refuses.
-    SHAPE_OF_DICT = "shape of a dict"
+    #: The leader converts the data for a new release, and commands wait.
+    UPGRADE = "upgrade"
     #: The field `Problem.name` is too large for one stored record.
     LARGE_FIELD = "large field"
     #: The command, query or effect `Problem.name` has recently hung, or has ended its process.
@@ -99,7 +99,7 @@ KINDS_OF_STATE_MACHINES: Final = frozenset(
     {
         ProblemKind.PROGRAM,
         ProblemKind.SHAPE,
-        ProblemKind.SHAPE_OF_DICT,
+        ProblemKind.UPGRADE,
         ProblemKind.LARGE_FIELD,
         ProblemKind.FAILING_CODE,
         ProblemKind.THREAD,

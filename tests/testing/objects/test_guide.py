@@ -11,9 +11,12 @@ from typing import Any
 
 import pytest
 
+from raftify import State, Table
 from raftify.concurrency.subprocesses import subprocess_environment
 from raftify.objects.state.definition import definition_of
+from raftify.objects.values.comparison import obstacles
 from tests.support.pages import DOCS, SNIPPET
+from tests.support.sites import Site
 
 
 def snippets(name: str) -> list[str]:
@@ -38,15 +41,18 @@ def test_the_cluster_can_switch_to_the_next_release() -> None:
     second = re.sub(r"class Guest.*\n.*\n", snippets("versions.md")[0], first)
     old, new = (definition_of(run(code)["Seats"]).shape for code in (first, second))
     assert new.name != old.name
-    assert not new.obstacles(old)
+    assert not obstacles(old.fields, new.fields)
 
 
-def test_the_recipe_moves_old_records_and_keeps_new_ones() -> None:
-    shop = run("\n".join(snippets("versions.md")))["Shop"]()
-    shop.old_prices.update(tea=1.5, rice=2.0)
-    shop.prices["rice"] = Decimal(3)
-    assert shop.move_prices() == 0
-    assert dict(shop.prices) == {"tea": Decimal("1.5"), "rice": Decimal(3)}
+def test_the_migration_converts_the_old_records() -> None:
+    class Shop(State):
+        prices: Table[str, float]
+        drafts: Table[int, str]
+
+    site = Site(Shop)
+    site.edit(lambda shop: shop.prices.update(tea=1.5))
+    site.install(run("\n".join(snippets("versions.md")))["Shop"])
+    assert site.read(lambda shop: dict(shop.prices)) == {"tea": Decimal("1.5")}
 
 
 @pytest.mark.real

@@ -8,7 +8,7 @@ from enum import StrEnum
 
 import pydantic
 
-from raftify import State, StoredAs, Table, command, context, query
+from raftify import Migration, State, StoredAs, Table, command, context, each, query
 
 #: The names of the functions that have run in this process.
 CALLS: list[str] = []
@@ -75,8 +75,25 @@ class Palette(State):
         return self.copies * len(list(self.orders.values()))
 
 
+class NamesAsTable(Migration, version=2):
+    names: Table[tuple[Color, str], int]
+
+    @each("names")
+    def convert(self, key: tuple[Color, str], value: int) -> None:
+        CALLS.append("migration")
+        self.names[key[0], key[1][:100]] = value
+
+
 @StoredAs("Palette")
-class NextPalette(State):
+class NextPalette(State, version=2, migrations=[NamesAsTable]):
     names: Table[tuple[Color, str], int]
     orders: Table[Color, Order]
     copies: int = 0
+
+    @command
+    def copy(self, order: Order) -> None:
+        """A timer of the first release waits for this command."""
+
+    @command
+    def count_names(self) -> int:
+        return len(self.names)

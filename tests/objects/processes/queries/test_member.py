@@ -12,7 +12,6 @@ import pytest
 
 from raftify import Config, Node
 from raftify.objects.store.pages import PageRequest, RecordPage
-from raftify.raft.wire.problem import ProblemKind
 from tests.objects.processes.queries.palette import CALLS, NextPalette, Palette
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
@@ -43,11 +42,5 @@ async def test_no_code_of_the_class_runs_in_the_member(tmp_path: Path) -> None:
 
     async with Node(NextPalette, **place) as next_node:
         CALLS.clear()
-        replica = next_node.raft.state_machine()
-
-        def refusals() -> list[str]:
-            return [p.text for p in replica.problems if p.kind is ProblemKind.SHAPE_OF_DICT]
-
-        await until(lambda: bool(refusals()), 30)
-        assert "too long a key" in refusals()[0]
+        assert await next_node.call(NextPalette.count_names) == 1
         assert CALLS == []

@@ -1,0 +1,215 @@
+"""The pass that runs one method of a `Migration`.
+
+A step runs like a command of the migration's class, so it has the same checks and the same
+environment. But its fields have the staged prefixes, and it calls the method for many records.
+
+Some failures appear only at the end of a transaction: its size, a value of a wrong type, or an
+object in two places. The step then runs again with half of the records. For example, each record
+grows to 300 KB, so the steps shrink to six records. Or record 700 gets a value of a wrong type, so
+the steps shrink until one consists of that record, and the refusal can name its key.
+
+Invariants:
+
+- Only a step with one record fails by a check of the transaction.
+- A method that stores fewer records than it gets is refused, unless it has `shrinks=True`.
+  Otherwise two old keys that become one new key would lose a record without an error.
+- Each failure is logged with its stack. The refusal has the class of an exception and its place,
+  but not its text, which can contain the values of a record.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+from itertools import islice
+from typing import Any, Final, NoReturn
+
+from msgspec import structs
+
+from raftify.errors import CommandFailed, RaftifyError, StorageError, UpgradeRefused
+from raftify.errors.arguments import short_repr
+from raftify.errors.failures import log_failure, with_place
+from raftify.objects.state.context import Interrupted
+from raftify.objects.state.definition import Definition, definition_of
+from raftify.objects.state.migration import Migration, SourceMethod, SourceTypes
+from raftify.objects.state.tables.table import Table
+from raftify.objects.state.transaction import StateTransaction
+from raftify.objects.store.records import Changes
+from raftify.objects.upgrades.passes import Pass, StepWork
+from raftify.objects.values.forms.basic import pack
+from raftify.objects.values.methods import Method
+
+#: `_Transaction.key` while no record is being converted.
+_NO_KEY: Final = object()
+
+
+def _step(self: Any) -> None:
+    """The command that each step runs."""
+    self._raftify_transaction.convert()
+
+
+class _Transaction(StateTransaction):
+    """One attempt of a step."""
+
+    def __init__(self, definition: Definition, work: StepWork, owner: RunMigration) -> None:
+        super().__init__(definition, work.view, work.context, is_read=False)
+        self.work = work
+        self.key: object = _NO_KEY
+        #: The number of the records that the method has added, if this is its last step.
+        self.stored: int | None = None
+        self._owner = owner
+
+    def convert(self) -> None:
+        self._function = self._owner.function  # its definition is the place of a failed check
+        self._owner.call(self)
+
+    def error(self, reason: str) -> RaftifyError:
+        return CommandFailed(reason)
+
+    def job_changes(self) -> NoReturn:
+        self.fail("a migration cannot schedule or cancel a job: do that in a command")
+
+
+class RunMigration(Pass):
+    """Runs `finish` of the migration `kind`. It is also the base class for the other methods.
+
+    Args:
+        prefixes: the staged prefix of each field of the migration, by stored name.
+        is_for_tests: see `Definition.for_tests`.
+    """
+
+    def __init__(
+        self,
+        kind: type[Migration],
+        function: Callable[..., None],
+        prefixes: Mapping[str, bytes],
+        source: bytes = b"",
+        *,
+        is_for_tests: bool,
+    ) -> None:
+        super().__init__(f"the migration {kind.__name__}.{function.__name__}", source)
+        self.function = function
+        self._kind = kind
+        self._definition = copy.copy(definition_of(kind))
+        self._definition.is_for_tests = is_for_tests
+        self._definition.fields = {
+            name: structs.replace(field, prefix=prefixes[field.stored_name])
+            for name, field in self._definition.fields.items()
+        }
+        self._method = Method(_step, "command", self.label, (), None, kind)
+
+    def identity(self) -> object:
+        code = self._kind._raftify_code
+        prefixes = [field.prefix for field in self._definition.fields.values()]
+        shape = self._definition.shape.name
+        return (self.label, self.source, prefixes, shape, code) if code else None
+
+    def call(self, transaction: _Transaction) -> None:
+        """Run the user's code for one step."""
+        self.function(transaction.state)
+
+    def run(self, work: StepWork) -> None:
+        self._run_step(work)
+
+    def _run_step(self, work: StepWork) -> _Transaction:
+        """Run the step with as many records as its transaction allows, and return that one."""
+        if most := work.position.most:
+            # Later records can be smaller. The growth is slow, because each failure wastes a step.
+            work.position = structs.replace(work.position, most=most + most // 8 + 1)
+        while True:
+            transaction = _Transaction(self._definition, work, self)
+            try:
+                outcome = transaction.run(transaction.execute, self._method, pack({}))
+            except BaseException as error:
+                is_check = error is transaction.failure
+                if isinstance(error, Interrupted) or (is_check and isinstance(error, StorageError)):
+                    raise
+                if not is_check or work.count <= 1:
+                    raise self._failure(transaction, error) from error
+                work.position = structs.replace(work.position, most=work.count // 2)
+            else:
+                work.changes = outcome.changes or Changes()
+                return transaction
+
+    def _failure(self, transaction: _Transaction, error: BaseException) -> UpgradeRefused:
+        """Log the exception of a step, and return its refusal."""
+        key = "" if transaction.key is _NO_KEY else short_repr(transaction.key)
+        if error is transaction.failure:
+            refusal = self.refusal(str(error), key)
+            log_failure(self.label, error, str(refusal), self.function)
+            return refusal
+        place = log_failure(self.label, error, "", self.function)
+        problem = with_place(f"it raised {type(error).__name__}", place)
+        return self.refusal(f"{problem}, and the log has the stack", key)
+
+
+class RunEach(RunMigration):
+    """Passes the records below `source` to a method with `each`."""
+
+    def __init__(
+        self,
+        kind: type[Migration],
+        method: SourceMethod,
+        types: SourceTypes,
+        prefixes: Mapping[str, bytes],
+        source: bytes,
+        *,
+        is_for_tests: bool,
+    ) -> None:
+        super().__init__(kind, method.function, prefixes, source, is_for_tests=is_for_tests)
+        self._each = method
+        self._types = types
+        # If the migration declares the field again, each record must arrive there. Records in a
+        # second table would hide a loss.
+        fields = self._definition.fields.values()
+        same = [field.name for field in fields if field.stored_name == method.source]
+        self._targets = same or [field.name for field in fields]
+
+    def run(self, work: StepWork) -> None:
+        stored = self._run_step(work).stored
+        count = work.position.done + work.count
+        if stored is not None and stored < count:
+            raise self.refusal(
+                f"it got {count:,} records, but added only {stored:,}. Check whether two keys "
+                "become one. If fewer records are intended, add `shrinks=True` to `each`"
+            )
+
+    def call(self, transaction: _Transaction) -> None:
+        work = transaction.work
+        convert = partial(self.function, transaction.state)
+        if not self._each.takes_key:
+            convert(self._plain_value(transaction))
+            return
+        if not work.position.done and not self._each.shrinks:
+            work.position = structs.replace(work.position, target_size=self._size(transaction))
+        for key, value in self._items(transaction):
+            transaction.key = key
+            convert(key, value)
+        if work.next_key is None and not self._each.shrinks:
+            transaction.stored = self._size(transaction) - work.position.target_size
+
+    def _size(self, transaction: _Transaction) -> int:
+        """Return the number of the records and items in the targets."""
+        values = [getattr(transaction.state, name) for name in self._targets]
+        return sum(len(v) for v in values if isinstance(v, Table | dict | list | set | tuple))
+
+    def _plain_value(self, transaction: _Transaction) -> Any:
+        return self._types.codec.decode(transaction.get(transaction.view, self.source) or b"")
+
+    def _items(self, transaction: _Transaction) -> Iterator[tuple[object, object]]:
+        """Yield the keys and values of this step, from a table or from a dict."""
+        work = transaction.work
+        keys, codec = self._types
+        if keys is None:
+            rest = [*islice(self._plain_value(transaction).items(), work.position.done, None)]
+            # The position in a dict is a number, so all items have the key of its record.
+            allowed = work.within_limits((self.source, b"") for _ in rest)
+            yield from (item for _, item in zip(allowed, rest, strict=False))
+            return
+        try:
+            for key, data in work.scan(self.source):
+                yield keys.unpack(key), codec.decode(data)
+        except StorageError as error:
+            transaction.failure = error  # a damaged store is no fault of the release
+            raise

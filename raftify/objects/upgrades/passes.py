@@ -1,0 +1,308 @@
+"""A *pass* visits the records of one field before the switch. It converts them, or checks them.
+
+A table can have millions of records, but a log entry has a few MiB. So a pass consists of *steps*.
+Each step is one transaction, and begins at the key at which the last one has ended. `StepWork`
+yields the records of a step until a limit is reached, and collects the changes.
+
+For example, a release drops `fax` from the class of 25,000 users. `CopyField` stages 10,000 of them
+without that value in each of two steps, and the rest in a third one.
+
+A new kind of pass is a subclass of `Pass`, which `plan.py` adds to its list.
+
+Invariants:
+
+- A pass changes no record that the stored release uses.
+- A step depends only on the stored records and on its `Position`. So another leader can run the
+  next step.
+- A step visits at least one record, if there is one.
+- A refusal can name a key, but never a value, because values may be private.
+"""
+
+from __future__ import annotations
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Collection, Iterable, Iterator
+from typing import Final, NamedTuple
+
+from msgspec import Struct
+
+from raftify.errors import MalformedMessage, UnsupportedCommand, UpgradeRefused
+from raftify.errors.arguments import short_repr
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.jobs.effects import EFFECTS
+from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES
+from raftify.objects.store.jobs import PERIODIC_PREFIX, RECORDS, JobRecord, JobState, decode_job
+from raftify.objects.store.records import COUNT, Changes, Reader, after_prefix
+from raftify.objects.values.codec import unpack
+from raftify.objects.values.comparison import Member
+from raftify.objects.values.forms.basic import TypeLayout, pack
+from raftify.objects.values.methods import split_call
+from raftify.objects.values.plain import objects_in
+from raftify.objects.values.shape import Field
+
+#: An upper bound for the bytes that the encoding of an entry adds to each record.
+RECORD_BYTES: Final = 8
+
+
+class Limits(NamedTuple):
+    """A step begins no further record after these. They are large, because no command can run.
+
+    Attributes:
+        size: the bytes that the step has read, or those that it has written.
+    """
+
+    records: int = 10_000
+    size: int = 1 << 20
+    seconds: float = 0.2
+
+
+class Position(Struct, array_like=True, frozen=True):
+    """Where the next step of a pass begins.
+
+    Attributes:
+        key: the stored key of its first record. It is empty in the first step.
+        done: the number of the records that earlier steps have visited.
+        most: the highest number of records for the step, after a step was too large. 0: none.
+        target_size: the number of the records in the targets of a migration before its first step.
+    """
+
+    key: bytes = b""
+    done: int = 0
+    most: int = 0
+    target_size: int = 0
+
+
+class StepWork:
+    """The input and the output of one step.
+
+    Args:
+        clock: returns seconds, for `limits`.
+
+    Attributes:
+        count: the number of the records that the step has visited.
+        next_key: the first record of the next step. None if the pass has ended.
+    """
+
+    def __init__(
+        self,
+        view: Reader,
+        context: Context,
+        position: Position,
+        limits: Limits,
+        clock: Callable[[], float],
+    ) -> None:
+        self.view = view
+        self.context = context
+        self.position = position
+        self.changes = Changes()
+        self.count = 0
+        self.next_key: bytes | None = None
+        self._limits = limits
+        self._clock = clock
+        self._written_bytes = 0
+
+    def scan(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the records of this step. The keys are without `prefix`."""
+        records = self.view.scan(self.position.key or prefix, after_prefix(prefix))
+        for key, data in self.within_limits(records):
+            yield key[len(prefix) :], data
+
+    def within_limits(
+        self, records: Iterable[tuple[bytes, bytes]]
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the first of `records`, and set `count` and `next_key`."""
+        limits = self._limits
+        most = min(limits.records, self.position.most or limits.records)
+        end = self._clock() + limits.seconds
+        read_bytes = 0
+        self.count = 0
+        self.next_key = None
+        for key, data in records:
+            read_bytes += len(key) + len(data) + RECORD_BYTES
+            is_large = read_bytes > limits.size or self._written_bytes > limits.size
+            if self.count and (self.count >= most or is_large or self._clock() > end):
+                self.next_key = key
+                return
+            self.count += 1
+            yield key, data
+
+    def store(self, key: bytes, data: bytes) -> None:
+        self.changes.records[key] = data
+        self._written_bytes += len(key) + len(data) + RECORD_BYTES
+
+
+class Pass(ABC):
+    """One visit of the records below the prefix `source`.
+
+    Attributes:
+        label: names the pass in the status and in errors, such as "the copy of `users`".
+        frees: the staged prefixes that no later pass needs. The last step deletes their records.
+    """
+
+    def __init__(self, label: str, source: bytes) -> None:
+        self.label = label
+        self.source = source
+        self.frees: list[bytes] = []
+
+    @abstractmethod
+    def run(self, work: StepWork) -> None:
+        """Run one step, or raise UpgradeRefused."""
+
+    def identity(self) -> object:
+        """Return plain data that is equal for two passes that stage the same records.
+
+        It is None if that is unknown. The name of the shape need not be a part of it.
+        """
+        return self.label, self.source
+
+    def refusal(self, problem: str, key: str = "") -> UpgradeRefused:
+        """Return the error for a failure. `key` is the `short_repr` of the record's key."""
+        where = f" at the key {key}" if key else ""
+        return UpgradeRefused(f"{self.label} has failed{where}: {problem}")
+
+
+class StoreDefault(Pass):
+    """Stages the default of a plain field that a migration adds."""
+
+    def __init__(self, name: str, target: bytes, default: bytes) -> None:
+        super().__init__(f"the default of `{name}`", target)
+        self._default = default
+
+    def run(self, work: StepWork) -> None:
+        work.store(self.source, self._default)
+
+
+class CopyField(Pass):
+    """Stages a field. It needs only the layouts, so it runs no code of the program.
+
+    Args:
+        fills: an object that lacks such a field gets the default in `layouts`.
+        drops: the copy lacks these fields.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        source: bytes,
+        target: bytes,
+        layouts: list[TypeLayout],
+        fills: Collection[Member],
+        drops: Collection[Member],
+    ) -> None:
+        super().__init__(f"the copy of `{name}`", source)
+        self._target = target
+        self._layouts = layouts
+        self._fills = [(at, part, layouts[at].defaults[part]) for at, part in sorted(fills)]
+        self._drops = sorted(drops)
+
+    def identity(self) -> object:
+        return self.label, self.source, self._target, self._fills, self._drops
+
+    def run(self, work: StepWork) -> None:
+        is_changed = bool(self._fills or self._drops)
+        for key, data in work.scan(self.source):
+            work.store(self._target + key, self._changed(data) if is_changed else data)
+        if count := work.view.get(COUNT + self.source):
+            work.store(COUNT + self._target, count)
+
+    def _changed(self, data: bytes) -> bytes:
+        plain = unpack(data)
+        for position, fields, _ in objects_in(self._layouts, plain):
+            for at, name in self._drops:
+                if at == position:
+                    fields.pop(name, None)
+            for at, name, default in self._fills:
+                if at == position and name not in fields:
+                    fields[name] = unpack(default)
+        changed = pack(plain)
+        if len(changed) > MAX_TRANSACTION_BYTES:
+            raise self.refusal(
+                f"a record exceeds {MAX_TRANSACTION_BYTES >> 20} MiB if it contains the stored "
+                "defaults. Keep these defaults, or make the record smaller"
+            )
+        return changed
+
+
+class CheckRollback(Pass):
+    """Shows that an older release can read each record of `field`, and would lose no value.
+
+    Args:
+        layouts: the stored layouts, which are those of a newer release.
+        loose: the paths of the fields that the release lacks in the items of a container. A write
+            cannot keep their values, because an item has no stable place.
+    """
+
+    def __init__(self, field: Field, layouts: list[TypeLayout], loose: dict[Member, str]) -> None:
+        super().__init__(f"the check of `{field.stored_name}`", field.prefix)
+        self._field = field
+        self._layouts = layouts
+        self._loose = loose
+
+    def run(self, work: StepWork) -> None:
+        for key, data in work.scan(self.source):
+            name = self._name_of(key)
+            if problem := self._problem(data):
+                advice = "Change or delete the record with the newer release"
+                raise self.refusal(f"{problem}. {advice}", name)
+
+    def _name_of(self, key: bytes) -> str:
+        keys = self._field.key
+        try:
+            return "" if keys is None else short_repr(keys.unpack(key))
+        except MalformedMessage as error:
+            raise self.refusal(
+                f"this release cannot read a key ({error}). Delete it with the newer release"
+            ) from None
+
+    def _problem(self, data: bytes) -> str:
+        try:
+            self._field.codec.decode(data)
+        except MalformedMessage:
+            return "the record has a value that only the types of the newer release allow"
+        if not self._loose:
+            return ""
+        for position, fields, is_loose in objects_in(self._layouts, unpack(data)):
+            defaults = self._layouts[position].defaults
+            for name, value in fields.items() if is_loose else ():
+                path = self._loose.get((position, name))
+                if path and pack(value) != defaults.get(name):
+                    return f"this release would lose the value of `{path}`"
+        return ""
+
+
+class CheckJobs(Pass):
+    """Shows that a higher version can run the waiting jobs. The old version cannot return for them.
+
+    Args:
+        converted: the stored names of the fields that the upgrade replaces or deletes.
+    """
+
+    def __init__(self, definition: Definition, converted: Collection[str]) -> None:
+        super().__init__("the check of the jobs", RECORDS)
+        self._definition = definition
+        self._converted = converted
+
+    def run(self, work: StepWork) -> None:
+        for _, data in work.scan(self.source):
+            job = decode_job(data)
+            # The new release replaces the periodic jobs, and a dead letter waits for an operator.
+            if job.state is JobState.DEAD or job.name.startswith(PERIODIC_PREFIX):
+                continue
+            if problem := self._problem(job):
+                raise self.refusal(
+                    f"the waiting job {short_repr(job.name)} {problem}, or let the job end first"
+                )
+
+    def _problem(self, job: JobRecord) -> str:
+        if job.effect and job.effect not in EFFECTS:
+            return f"needs the effect `{job.effect}`. Keep that effect"
+        command = self._definition.commands.get(job.command)
+        if job.command and command is None:
+            return f"needs the command `{job.command}`. Keep that command"
+        try:
+            if command is not None and not job.effect:
+                command.decode_arguments(split_call(job.call)[1], is_job=True)
+        except UnsupportedCommand:
+            return f"has arguments that `{job.command}` does not accept. Keep its parameters"
+        return ""

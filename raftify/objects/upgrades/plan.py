@@ -1,0 +1,325 @@
+"""Plan: the passes that lead from a stored shape to the shape of a class. It reads no record.
+
+A site can skip releases, so the stored shape can be that of any earlier release. The plan begins
+with the stored layouts, and changes them as each missing migration will change the records. Then it
+compares the result with the class. So most mistakes of a release are found before any code runs.
+
+For example, the store has version 1 with `prices` and `drafts`. The migration to version 2 drops
+`drafts`, and converts `prices`. The plan has two passes: the check of the waiting jobs, and the
+method that fills a staged copy of `prices`. Its `moves` say that the switch deletes both fields,
+and that the copy then becomes `prices`.
+
+Within one version, the class is *newer* if it has all stored fields and types. It is *older* if the
+stored ones include all of its own. The stored layouts then stay, and mark the fields that it lacks
+as `kept`. Each other class is refused, so a rename without `StoredAs` cannot pass as a rollback.
+
+Invariants:
+
+- Only `drops` and `each` delete data, and only on the way to the version of their migration.
+- The types of a migration must read all that is stored at that point.
+- A record that lacks a field has the default of the stored layout. Before a layout with another
+  default replaces it, a pass writes the stored default into these records.
+- A lower version is always refused, and so is a version from which no migration starts.
+- The passes write only to staged prefixes, so the stored release can continue after each step.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator
+from copy import deepcopy
+from hashlib import sha256
+
+from raftify.errors import MalformedMessage, UpgradeRefused
+from raftify.objects.state.definition import Definition, definition_of
+from raftify.objects.state.migration import Migration, SourceMethod, SourceTypes
+from raftify.objects.store.records import field_prefix
+from raftify.objects.upgrades.migrations import RunEach, RunMigration
+from raftify.objects.upgrades.passes import CheckJobs, CheckRollback, CopyField, Pass, StoreDefault
+from raftify.objects.upgrades.staging import is_staged, staged_prefix
+from raftify.objects.values.codec import unpack
+from raftify.objects.values.comparison import Member, compare_field, obstacles
+from raftify.objects.values.forms.basic import TypeLayout, pack
+from raftify.objects.values.keys import FieldLayout
+from raftify.objects.values.plain import objects_in
+from raftify.objects.values.shape import Field, Shape
+
+
+class Plan:
+    """The way from the encoded shape `data` to `definition`. `data` is None in a new store.
+
+    Attributes:
+        stored: the decoded `data`.
+        problems: why the class cannot use the data. If there are any, there is no way.
+        passes: in their order.
+        fields: the layouts that the switch stores.
+        moves: the staged prefix of each field that the switch replaces. Empty bytes mean that the
+            field is only deleted.
+        blocked: by stored name, why a read of this class must not use a field before the switch.
+    """
+
+    def __init__(self, definition: Definition, data: bytes | None) -> None:
+        self._definition = definition
+        self.problems: list[str] = []
+        self.passes: list[Pass] = []
+        self.moves: dict[str, bytes] = {}
+        self.blocked: dict[str, str] = {}
+        self.stored = Shape(definition.shape.version, {}, b"")
+        self.fields: dict[str, FieldLayout] = {}
+        #: The staged prefixes that can have records after the passes so far.
+        self._staged: set[bytes] = set()
+        try:
+            if data is not None:
+                self.stored = Shape.decode(data)
+                self.fields = deepcopy(self.stored.fields)
+            self._add_passes()
+        except (MalformedMessage, UpgradeRefused) as error:
+            self.problems.append(str(error))
+        for name in self.moves:
+            self.blocked[name] = "must first be converted for the release of this member"
+        for name in self.stored.moves:
+            self.blocked[name] = "is being replaced by its converted records"
+
+    @property
+    def is_active(self) -> bool:
+        """The stored shape is that of the class, so it needs no switch."""
+        has_name = self.stored.name == self._definition.shape.name
+        return has_name and not self.problems and not self.passes
+
+    @property
+    def is_done(self) -> bool:
+        """The class can run commands: it is active, and no upgrade has left work."""
+        return self.is_active and not self.stored.is_staging and not self.stored.moves
+
+    def digest(self) -> bytes:
+        """Return bytes that are equal for plans that stage the same records. Empty: unknown."""
+        identities = [each.identity() for each in self.passes]
+        if None in identities:
+            return b""
+        return sha256(pack((self._definition.shape.name, identities))).digest()
+
+    def prefix_of(self, name: str) -> bytes:
+        """Return the prefix that the records of a field have after the passes so far."""
+        return self.moves.get(name) or field_prefix(name)
+
+    def _add_passes(self) -> None:
+        own = self._definition.shape
+        if problem := own.other_class(self.stored) or self._other_version():
+            self.problems.append(problem)
+            return
+        for layout in (layout for field in self.fields.values() for layout in field.value):
+            layout.kept = []  # it describes the release that was active
+        if self.stored.version < own.version:
+            self.passes.append(CheckJobs(self._definition, self.moves))
+        for migration in self._definition.migrations:
+            if migration._raftify_version > self.stored.version and not self.problems:
+                self._migrate(migration)
+        if not self.problems:
+            self._reach_class()
+
+    def _other_version(self) -> str:
+        """Return why the class does not accept the stored version, or ""."""
+        version = self._definition.shape.version
+        oldest = version - len(self._definition.migrations)
+        if self.stored.version > version:
+            return (
+                f"the data has version {self.stored.version}, and this release has version "
+                f"{version}. To return to it, restore a backup from before the upgrade"
+            )
+        if self.stored.version < oldest:
+            return (
+                f"the data has version {self.stored.version}, but this release has no migration to "
+                f"version {self.stored.version + 1}. First install a release that has it, or add "
+                "it to `migrations`"
+            )
+        return ""
+
+    # -- migrations -------------------------------------------------------------------------
+
+    def _migrate(self, kind: type[Migration]) -> None:
+        """Add the passes of one migration.
+
+        A field in `drops` or `each` can be missing, because the site can have skipped the releases
+        that had it.
+        """
+        self._drop(kind._raftify_drops)
+        methods = [method for method in kind._raftify_methods if method.source in self.fields]
+        sources = [self._take_source(kind, method) for method in methods]
+        definition = definition_of(kind)
+        for field in definition.fields.values():
+            self._stage_field(field, definition)
+        is_for_tests = self._definition.is_for_tests
+        for method, (types, prefix) in zip(methods, sources, strict=True):
+            run = RunEach(kind, method, types, self.moves, prefix, is_for_tests=is_for_tests)
+            self.passes.append(run)
+            self._free(prefix)
+        if kind.finish is not Migration.finish:
+            finish = RunMigration(kind, kind.finish, self.moves, is_for_tests=is_for_tests)
+            self.passes.append(finish)
+
+    def _drop(self, paths: Collection[str]) -> None:
+        for name in sorted(self.fields):
+            if name in paths:
+                self._free(self._take(name))
+            elif members := self._members_at(name, paths):
+                self._copy(name, drops=members)
+
+    def _members_at(self, name: str, paths: Collection[str]) -> set[Member]:
+        """Return the members of the field `name` that `paths` select.
+
+        A class can be at several paths, and several classes of a union can be at one path. A path
+        that could mean two members is a problem.
+        """
+        if not any(path.startswith(f"{name}.") for path in paths):
+            return set()
+        pairs = {*_paths(self.fields[name].value, 0, name, set())}
+        counts = Counter(path for path, _ in pairs)
+        members = {member for path, member in pairs if path in paths}
+        for path in sorted({path for path, member in pairs if member in members}):
+            if path not in paths:
+                self.problems.append(
+                    f"`drops` would also delete `{path}`, which is in the same class: name it, "
+                    "too, or convert the field with `each`"
+                )
+            elif counts[path] > 1:
+                self.problems.append(
+                    f"`{path}` in `drops` is a field of several classes: convert it with `each`"
+                )
+        return members
+
+    def _take_source(
+        self, kind: type[Migration], method: SourceMethod
+    ) -> tuple[SourceTypes, bytes]:
+        """Take the source of `method` away. Return the types that read it, and its prefix."""
+        types = method.types(kind, is_table=self.fields[method.source].key is not None)
+        self._adopt(method.source, types.layout, f"{kind.__name__}.{method.function.__name__}")
+        return types, self._take(method.source)
+
+    def _stage_field(self, field: Field, migration: Definition) -> None:
+        """Give a field of a migration a staged prefix, with its records or with its default."""
+        name = field.stored_name
+        layout = migration.shape.fields[name]
+        if name in self.fields:
+            self._adopt(name, layout, migration.name)
+            if name not in self.moves:
+                self._copy(name)
+            return
+        self.fields[name] = deepcopy(layout)
+        prefix = self._stage(name)
+        if field.default is not None:
+            self.passes.append(StoreDefault(name, prefix, field.default))
+
+    # -- the class --------------------------------------------------------------------------
+
+    def _reach_class(self) -> None:
+        """Within a version, the class is newer or older than the stored fields, or is refused."""
+        own = self._definition.shape
+        problems = obstacles(self.fields, own.fields)
+        if not problems:
+            for name, layout in own.fields.items():
+                if name in self.fields:
+                    self._adopt(name, layout, self._definition.name)
+                else:
+                    self.fields[name] = deepcopy(layout)
+        elif self.stored.version == own.version and not obstacles(own.fields, self.fields):
+            for field in self._definition.fields.values():
+                self._roll_back(field)
+        else:
+            advice = "A rename needs `StoredAs`, and a removal or another type needs a migration"
+            self.problems += [*problems, advice]
+
+    def _roll_back(self, field: Field) -> None:
+        """Prepare a field for an older release. Its stored layouts stay for the newer one."""
+        name = field.stored_name
+        own = self._definition.shape
+        layouts = self.fields[name].value
+        found = compare_field(name, self.fields[name], own.fields[name])
+        if self.stored.name != own.name:  # otherwise the switch to this release has checked it
+            if found.forbidden or found.loose:
+                self.passes.append(CheckRollback(field, layouts, found.loose))
+            if found.forbidden or found.gone:
+                # A newer caller would get a default instead of the value, and could save it.
+                self.blocked[name] = "has parts that the older release of this member lacks"
+        if found.fills:
+            self._copy(name, fills=found.fills)
+        for position, layout in enumerate(layouts):
+            layout.kept = sorted(part for at, part in found.gone if at == position)
+            # The records that the older release creates will lack these fields.
+            layout.added = sorted({*layout.added, *layout.kept})
+
+    # -- layouts and prefixes ---------------------------------------------------------------
+
+    def _adopt(self, name: str, layout: FieldLayout, owner: str) -> None:
+        """Replace the layout of a field by one of `owner`, which must read all of its records."""
+        found = compare_field(name, self.fields[name], layout)
+        self.problems += [f"in {owner}, {problem}" for problem in found.obstacles]
+        if found.fills:
+            self._copy(name, fills=found.fills)
+        self.fields[name] = found.new
+
+    def _copy(
+        self, name: str, *, fills: Collection[Member] = (), drops: Collection[Member] = ()
+    ) -> None:
+        """Add a pass that copies a field to a new staged prefix; see `CopyField`."""
+        source = self.prefix_of(name)
+        layouts = self.fields[name].value
+        target = self._stage(name)
+        self.passes.append(CopyField(name, source, target, deepcopy(layouts), fills, drops))
+        self._free(source)
+        for position, part in [*fills, *drops]:
+            layouts[position].added = [each for each in layouts[position].added if each != part]
+        if drops:
+            _remove_members(layouts, drops)
+
+    def _stage(self, name: str) -> bytes:
+        prefix = staged_prefix(name, self._staged)
+        self._staged.add(prefix)
+        self.moves[name] = prefix
+        return prefix
+
+    def _take(self, name: str) -> bytes:
+        """Remove a field, so that its name is free. Return the prefix of its records."""
+        prefix = self.prefix_of(name)
+        self.moves[name] = b""
+        del self.fields[name]
+        return prefix
+
+    def _free(self, prefix: bytes) -> None:
+        """Delete a staged copy after the passes so far. The switch deletes the real records."""
+        if is_staged(prefix):
+            self.passes[-1].frees.append(prefix)
+            self._staged.remove(prefix)
+
+
+def _remove_members(layouts: list[TypeLayout], members: Collection[Member]) -> None:
+    """Remove `members` from their classes, and from the objects in the defaults.
+
+    A later pass can write a default into the records, when the name has returned with another type.
+    """
+    for position, name in members:
+        del layouts[position].parts[name]
+        layouts[position].defaults.pop(name, None)
+    for layout in layouts:
+        for name in [name for name, default in layout.defaults.items() if default]:
+            plain = unpack(layout.defaults[name])
+            for found in objects_in(layouts, plain, layout.parts[name]):
+                for part in [part for at, part in members if at == found.position]:
+                    found.fields.pop(part, None)
+            layout.defaults[name] = pack(plain)
+
+
+def _paths(
+    layouts: list[TypeLayout], position: int, path: str, outer: set[int]
+) -> Iterator[tuple[str, Member]]:
+    """Yield the path of each field of each class. A path does not name containers and unions.
+
+    Args:
+        outer: the positions on the way to `position`, so that a recursive type ends.
+    """
+    is_class = layouts[position].kind == "class"
+    for name, part in layouts[position].parts.items():
+        inner = f"{path}.{name}" if is_class else path
+        if is_class:
+            yield inner, (position, name)
+        if part != position and part not in outer:
+            yield from _paths(layouts, part, inner, {*outer, position})
