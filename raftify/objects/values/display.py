@@ -35,7 +35,7 @@ from raftify.objects.values.forms.basic import (
     split_pairs,
     wire_of,
 )
-from raftify.objects.values.forms.classes import IGNORABLE, UNSET
+from raftify.objects.values.forms.classes import ABSENT, IGNORABLE, UNSET
 from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.forms.zones import StoredZone
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
@@ -133,6 +133,8 @@ def _value(plain: Any, depth: int) -> Any:
     if wire is dict:
         shown = {}
         for key, value in zip(*split_pairs(plain), strict=True):
+            if key is ABSENT and type(plain) is dict:  # a user's dict with this key is a list
+                continue
             if not (key in (UNSET, IGNORABLE) and _is_list_of_fields(value, plain)):
                 name = _value(key, deeper(depth))
                 shown[name if type(name) is str else json.dumps(name)] = _value(

@@ -53,7 +53,14 @@ from raftify.objects.values.forms.basic import (
     wire_of,
 )
 from raftify.objects.values.forms.budget import BUDGET, ArgumentBudget, OverBudget
-from raftify.objects.values.forms.classes import IGNORABLE, MISSING, UNSET, FieldsForm, listed
+from raftify.objects.values.forms.classes import (
+    ABSENT,
+    IGNORABLE,
+    MISSING,
+    UNSET,
+    FieldsForm,
+    listed,
+)
 from raftify.objects.values.forms.scalars import Extension
 
 _NUMBERS: Final = (int, float, Extension.LARGE_INT, Extension.DECIMAL)
@@ -131,7 +138,7 @@ class _Hasher:
             attribute = known.get(name)
             # The caller also lists a value from a factory, for a leader that lacks the field.
             is_generated = attribute is not None and attribute.default is MISSING
-            if name not in (UNSET, IGNORABLE) and (name not in ignorable or is_generated):
+            if name not in (UNSET, IGNORABLE, ABSENT) and (name not in ignorable or is_generated):
                 inner = attribute.form if attribute else ANY
                 fields.append(pack(name) + self.value(inner, item, depth))
         return _digest("map", sorted(fields))

@@ -204,6 +204,12 @@ class Form:
 
 def layouts_of(root: Form) -> list[TypeLayout]:
     """Return the layouts of `root` and of all forms in it. That of `root` is the first."""
+    forms = forms_in(root)
+    return [form.layout(lambda inner: forms.index(inner.unwrap())) for form in forms]
+
+
+def forms_in(root: Form) -> list[Form]:
+    """Return `root` and all forms in it, in the order of their layouts."""
     forms: list[Form] = []
 
     def position(form: Form) -> int:
@@ -212,7 +218,9 @@ def layouts_of(root: Form) -> list[TypeLayout]:
         return forms.index(form)
 
     position(root)
-    return [form.layout(position) for form in forms]  # the list grows in this loop
+    for form in forms:  # the list grows in this loop
+        form.layout(position)
+    return forms
 
 
 def wire_of(plain: Any) -> object:

@@ -14,7 +14,8 @@ record or a result ignores an unknown field. An argument is stricter. For exampl
 `note: str = ""` to `Order`. It reads an old record with the default "". A caller with release 2
 sends an order to a leader with release 1. If `note` has its default, the caller lists it under
 `IGNORABLE`, and the leader ignores it. Otherwise the leader refuses the call, because it would lose
-the note.
+the note. In both directions, the reader can collect the names that only one release has
+(`DIFFERENCES`), so that no stored value is reset (`state/tables/callers.py`).
 
 Invariants:
 
@@ -34,6 +35,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Hashable, Iterable, Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from copy import deepcopy
 from dataclasses import dataclass, fields
 from datetime import tzinfo
@@ -72,6 +74,9 @@ UNSET: Final = 0
 #: Another such key. It lists the fields of an argument that have their default. A leader that lacks
 #: one of these fields can ignore it.
 IGNORABLE: Final = 1
+#: Another such key. It lists the optional keys that a typed dict in an argument does not contain. A
+#: missing key that is not listed is unknown to the caller's release.
+ABSENT: Final = None
 #: The name of the field for the extra values of a model.
 EXTRA: Final = "__pydantic_extra__"
 
@@ -87,6 +92,21 @@ class Purpose(Enum):
     ARGUMENT = 2
     #: An unknown field is ignored, and a missing one can have any default.
     RESULT = 3
+
+
+class Difference(Enum):
+    """Says which of two releases lacks a field or a parameter."""
+
+    #: The writer lacks it, so the reader has used the default.
+    MISSING = 1
+    #: The reader lacks it, and has ignored it because the writer has passed the default.
+    IGNORED = 2
+
+
+#: While a call or its result is read, this collects each difference with its stored name.
+DIFFERENCES: Final = ContextVar[set[tuple[Difference, str]] | None](
+    "raftify.differences", default=None
+)
 
 
 @dataclass(slots=True)
@@ -134,7 +154,7 @@ class FieldsForm(Form):
         self.attributes = attributes
         self._by_name = {a.name: a for a in attributes}
         self._names = {*self._by_name}
-        self._keys = {UNSET, IGNORABLE, *(a.stored_name for a in attributes)}
+        self._keys = {UNSET, IGNORABLE, ABSENT, *(a.stored_name for a in attributes)}
         self._readers = [(a.name, a.stored_name, a.form.native, a.form) for a in attributes]
         # The order of the fields in the class must have no effect on the bytes of a record.
         self._sorted = sorted(attributes, key=lambda a: a.stored_name)
@@ -244,6 +264,9 @@ class FieldsForm(Form):
         attribute = self._by_name[name]
         if budget := BUDGET.get():
             budget.spend_values(1)
+        # The default of an optional parameter is a sentinel, which no release sends.
+        if not attribute.is_optional:
+            _note(Difference.MISSING, [attribute.stored_name])
         if attribute.default is not MISSING:
             values[name] = attribute.form.read(attribute.default, 0)
         elif attribute.factory and self.purpose is not Purpose.RECORD:
@@ -257,10 +280,10 @@ class FieldsForm(Form):
         if unknown or not is_complete:
             self.has_read_other_fields = True
         if unknown and self.purpose is Purpose.ARGUMENT:
-            unknown -= {*listed(plain, IGNORABLE)}
-            if unknown:
-                name = f".{min(map(str, unknown)):.60}"
+            if refused := unknown - {*listed(plain, IGNORABLE)}:
+                name = f".{min(map(str, refused)):.60}"
                 raise Mismatch("this release does not have it").inside(name)
+            _note(Difference.IGNORED, unknown)
 
     def fits(self, plain: Any) -> bool:
         if type(plain) is not dict:
@@ -290,7 +313,19 @@ class TypedDictForm(FieldsForm):
 
     def write(self, value: Any, depth: int) -> Any:
         plain = super().write(value, depth)
-        return {name: plain[name] for name in map(self._stored_names.__getitem__, value)}
+        ordered: dict[str | None, Any] = {
+            name: plain[name] for name in map(self._stored_names.__getitem__, value)
+        }
+        if self.purpose is Purpose.ARGUMENT and len(ordered) < len(self.attributes):
+            ordered[ABSENT] = sorted(self._python_names.keys() - ordered.keys())
+        return ordered
+
+    def _check_unknown(self, plain: dict[Any, Any], *, is_complete: bool) -> None:
+        super()._check_unknown(plain, is_complete=is_complete)
+        if DIFFERENCES.get() is not None:
+            absent = {*listed(plain, ABSENT)}
+            _note(Difference.MISSING, self._python_names.keys() - plain.keys() - absent)
+            _note(Difference.IGNORED, absent - self._python_names.keys())
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         names = [self._python_names[key] for key in plain if key in self._python_names]
@@ -492,8 +527,13 @@ def _slots_of(owner: type) -> set[str]:
     }
 
 
-def listed(plain: dict[Any, Any], key: int) -> Iterable[str]:
-    """Return the names under `UNSET` or `IGNORABLE`. Invalid data from a caller gives no names."""
+def _note(difference: Difference, names: Iterable[str]) -> None:
+    if (differences := DIFFERENCES.get()) is not None:
+        differences.update((difference, name) for name in names)
+
+
+def listed(plain: dict[Any, Any], key: int | None) -> Iterable[str]:
+    """Return the names under a key such as `UNSET`. Invalid data from a caller gives no names."""
     names = plain.get(key)
     return {name for name in names if type(name) is str} if type(names) is list else ()
 
