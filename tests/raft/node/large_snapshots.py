@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 import random
 import zlib
 from collections.abc import Callable
 from typing import BinaryIO
 
+from raftify.raft.node.snapshots import turns
 from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
 from tests.support.machines import Tally
 
@@ -71,7 +73,17 @@ class BigStream(Big, StreamingStateMachine):  # type: ignore[misc]  # Tally's ar
 
 
 class BigBytes(Big):
-    """Returns the whole snapshot as bytes, from a plain method that runs on a thread."""
+    """Returns the whole snapshot as bytes, from a plain method that runs on a thread.
+
+    It changes a constant of raftify, so use it only in a process for one node.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        # `snapshot` pauses `apply` for about 0.5 s per 100 MiB on an idle machine. After a pause
+        # of half an election timeout, a leader transfers its leadership before the next snapshot.
+        # That is intended, but a test could not distinguish it from missing heartbeats.
+        vars(turns).update(_SHORT=math.inf)
 
     def snapshot(self) -> bytes:  # type: ignore[override]  # plain or async, both are fine
         blocks = (content(number, size) for number, size in enumerate(block_sizes(self.size_bytes)))

@@ -47,6 +47,7 @@ async def watch_memory(nodes: list[NodeProcess], growth: dict[int, int]) -> None
     ("machine", "size", "copies"), [("BigStream", 300 * MIB, 0), ("BigBytes", 100 * MIB, 3)]
 )
 @pytest.mark.long
+@pytest.mark.alone
 async def test_a_snapshot_of_300_megabytes(
     tmp_path: Path, machine: str, size: int, copies: int
 ) -> None:
@@ -54,8 +55,8 @@ async def test_a_snapshot_of_300_megabytes(
 
     If the state machine returns the snapshot as bytes, at most `copies` copies are in memory.
     """
-    # A shorter tick interval could cause elections on a busy machine. A leader would also transfer
-    # its leadership if the snapshot took longer than half an election timeout.
+    # If the snapshot delays the heartbeats for 2 to 4 s, there is an election. Another test can
+    # cause the same delay, so this one runs alone.
     settings: dict[str, Any] = {"snapshot_keep_entries": 0, "tick_interval": 0.2}
     arguments = ("--machine", f"tests.raft.node.large_snapshots:{machine}")
     growth: dict[int, int] = {}
