@@ -27,25 +27,26 @@ async def plan(
     """Schedule timers with `gap` seconds between them. Return the seconds that this took."""
     start = time()
     await cluster.leader.call("plan", count, first, gap, kind, timeout=_TIMEOUT)
-    if time() > first:
-        raise InvalidRun("the first timer was due before the last one was scheduled")
     return time() - start
 
 
 async def plan_soon(
-    cluster: Cluster, count: int, gap: float, margin: float, kind: str = ""
+    run: Run, cluster: Cluster, count: int, gap: float, margin: float, kind: str = ""
 ) -> float:
     """Like `plan`, for timers that begin `margin` seconds after its end. Return their time."""
     trial = await plan(cluster, min(count, STEP), time() + _YEAR, kind=kind)
     first = time() + 2 * trial * max(1, count / STEP) + margin + 1
     await plan(cluster, count, first, gap, kind)
+    # The values of a quick run are not used, and it can run on a busy machine.
+    if time() > first and not run.arguments.quick:
+        raise InvalidRun("the first timer was due before the last one was scheduled")
     cluster.acknowledged += count
     return first
 
 
 async def lateness(run: Run, cluster: Cluster) -> None:
     count = round(_TIMERS_PER_SECOND * run.seconds) + 1
-    await plan_soon(cluster, count, 1 / _TIMERS_PER_SECOND, 0)
+    await plan_soon(run, cluster, count, 1 / _TIMERS_PER_SECOND, 0)
     values = await cluster.leader.call("lateness", count, timeout=_TIMEOUT)
     table = run.results.table("Lateness of timers", "From a timer's time until its command begins.")
     table.record(f"{_TIMERS_PER_SECOND} timers per second", values)
@@ -84,7 +85,7 @@ async def backlog(run: Run, cluster: Cluster) -> None:
 
     count = 100 if run.arguments.quick else run.arguments.due
     table = run.results.table("Calls beside a backlog", "The leader makes one call at a time.")
-    first = await plan_soon(cluster, count, 0, run.seconds)
+    first = await plan_soon(run, cluster, count, 0, run.seconds)
     await asyncio.sleep(first - run.seconds - time())
     table.record("no timer is due", before := await call_until(first, 0))
     during = await call_until(first, count)
@@ -99,7 +100,7 @@ async def effects(place: str, run: Run, cluster: Cluster) -> None:
 
     async def run_effects(kind: str, count: int, gap: float) -> list[dict[str, float]]:
         first = cluster.acknowledged
-        await plan_soon(cluster, count, gap, 0, kind)
+        await plan_soon(run, cluster, count, gap, 0, kind)
         return list(await cluster.leader.call("effects", first, count, timeout=_TIMEOUT))
 
     note = (

@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from time import time
 
 from benchmarks.load import percentile
-from benchmarks.process import Setup, run_process, serve
-from raftify import Node, State, Table, command, context, effect, query
+from benchmarks.process import Setup, raft_config, run_process, serve
+from raftify import Config, Node, State, Table, command, context, effect, query
 
 #: The timers that one command schedules.
 STEP = 2000
@@ -116,6 +116,7 @@ async def run_node(setup: Setup) -> None:
         address=setup.addresses[setup.index],
         cluster=setup.addresses,
         data_dir=setup.directory,
+        config=Config(raft_config=raft_config()),
         subprocess="subprocess" in setup.options,
     ) as node:
         await serve(lambda _: node.call(Timers.call), state, plan, lateness, effects, call_until)

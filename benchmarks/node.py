@@ -10,9 +10,10 @@ import cProfile
 import sys
 import threading
 from contextlib import AsyncExitStack
+from dataclasses import replace
 
 from benchmarks.load import PAYLOAD, Round, run_round
-from benchmarks.process import Setup, run_process, serve
+from benchmarks.process import Setup, raft_config, run_process, serve
 from raftify import (
     AbstractStateMachine,
     Config,
@@ -21,7 +22,6 @@ from raftify import (
     Peer,
     Peers,
     Raft,
-    RaftConfig,
     ReadOnlyOption,
     StableStorage,
     create_client,
@@ -147,9 +147,11 @@ async def run_node(setup: Setup) -> None:
         )
         for node_id, address in enumerate(setup.addresses, 1)
     )
-    config = Config(initial_peers=peers, **options.get("config", {}))
+    config = Config(initial_peers=peers, raft_config=raft_config(), **options.get("config", {}))
     if options.get("lease_reads"):
-        config.raft_config = RaftConfig(read_only_option=ReadOnlyOption.LEASE_BASED)
+        config.raft_config = replace(
+            config.raft_config, read_only_option=ReadOnlyOption.LEASE_BASED
+        )
     kind = AsyncCounter if options.get("async_query") else Counter
     counter = kind(options.get("snapshot_bytes_per_entry", 0))
     async with Raft.bootstrap(

@@ -14,8 +14,8 @@ from time import perf_counter, process_time
 from typing import Any
 
 from benchmarks.load import Round, run_round
-from benchmarks.process import Setup, run_process, serve
-from raftify import AbstractStateMachine, Node, Raft, State, Table, command, query
+from benchmarks.process import Setup, raft_config, run_process, serve
+from raftify import AbstractStateMachine, Config, Node, Raft, State, Table, command, query
 
 #: Seconds for which a busy program computes in each iteration of its event loop.
 BUSY_SECONDS = 0.001
@@ -155,6 +155,7 @@ async def run_node(setup: Setup) -> None:
         "address": setup.addresses[setup.index],
         "cluster": setup.addresses,
         "data_dir": setup.directory,
+        "config": Config(raft_config=raft_config()),
     }
     if kind == "hand-written":
         async with Raft.open(machine := HandWrittenBank(), **place) as raft:

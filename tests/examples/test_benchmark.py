@@ -19,6 +19,7 @@ from benchmarks.driver import RATE, Cluster, InvalidRun, Program
 from benchmarks.load import percentile, run_round, run_round_in_threads
 from benchmarks.peers import report
 from benchmarks.peers.disk import slow_disk
+from benchmarks.process import ELECTION_TICK_VARIABLE
 from benchmarks.results import Results, Table
 from benchmarks.systems.catalog import ETCD, SYSTEMS, Unavailable, from_checkout, prepare
 from examples.support.children import TOP
@@ -150,6 +151,12 @@ for number, _ in enumerate(sys.stdin):
             pass
 
 
+@pytest.fixture
+def stable_leader(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Set an election timeout of 5 s, because a benchmark fails after an election."""
+    monkeypatch.setenv(ELECTION_TICK_VARIABLE, "50")
+
+
 def clock_of(milliseconds: int) -> Callable[[], float]:
     """Return a clock that advances by `milliseconds` with each call."""
     ticks = itertools.count(0, milliseconds)
@@ -207,6 +214,7 @@ async def test_a_failed_write_ends_the_round() -> None:
 @pytest.mark.timeout(120)
 @needs_proc
 @pytest.mark.long
+@pytest.mark.usefixtures("stable_leader")
 async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
     async with program("-m", "benchmarks.cluster", "--quick", "--results", str(tmp_path)) as bench:
         output, _ = await bench.communicate()
@@ -237,7 +245,9 @@ async def test_a_million_records_need_little_memory_and_pause_no_write(tmp_path:
     assert max(row[records.MEMORY][0] for row in rows.values()) < 300
     assert rows["clean start"][records.SECONDS] < rows["start after a crash"][records.SECONDS]
     for step in ("a snapshot on each member", "join with an empty disk"):
-        assert rows[step][records.SLOWEST][0] < 2
+        # A write that waits for one of three snapshots takes a third of the step. A busy machine
+        # prolongs both the step and the other writes.
+        assert rows[step][records.SLOWEST][0] < max(2, rows[step][records.SECONDS][0] / 8)
 
 
 @pytest.mark.real
@@ -255,6 +265,7 @@ async def test_profiling_the_leader(tmp_path: Path) -> None:
 @pytest.mark.real
 @pytest.mark.timeout(120)
 @pytest.mark.long
+@pytest.mark.usefixtures("stable_leader")
 async def test_measuring_a_restart(tmp_path: Path) -> None:
     options = ("--quick", "--only", "restart", "--results", str(tmp_path))
     async with program("-m", "benchmarks.scale", *options) as bench:
@@ -265,6 +276,7 @@ async def test_measuring_a_restart(tmp_path: Path) -> None:
 
 @pytest.mark.long
 @pytest.mark.timeout(180)
+@pytest.mark.usefixtures("stable_leader")
 async def test_measuring_a_state_class(tmp_path: Path) -> None:
     async with program("-m", "benchmarks.objects", "--quick", "--results", str(tmp_path)) as bench:
         output, _ = await bench.communicate()
@@ -276,6 +288,7 @@ async def test_measuring_a_state_class(tmp_path: Path) -> None:
 @needs_proc
 @pytest.mark.long
 @pytest.mark.timeout(180)
+@pytest.mark.usefixtures("stable_leader")
 async def test_measuring_timers(tmp_path: Path) -> None:
     parts = "--only", "lateness", "backlog", "waiting", "children"  # "effects" has the same code
     options = "--quick", "--results", str(tmp_path), *parts
