@@ -14,6 +14,7 @@ import pytest
 from raftify import CommandFailed, OutcomeUnknown
 from tests.objects.processes.cluster import MEMBERS, ThreeProcesses, three_processes
 from tests.objects.processes.ledger import Ledger
+from tests.support.process_tree import descendants
 from tests.support.programs import needs_proc, wait_for_exit
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(300), needs_proc]
@@ -60,10 +61,11 @@ async def inject_faults(cluster: ThreeProcesses[Ledger], transfers: Transfers) -
         os.kill((await cluster.client.call(Ledger.processes))[victim], signal.SIGKILL)
         await transfers.continue_for(100)
     for count in (1, 2, 3):  # the leader first
-        leader, children = await cluster.leader(), await cluster.client.call(Ledger.processes)
+        leader = await cluster.leader()
+        children = descendants(cluster.processes[leader].pid)
         victims = [(leader + i) % len(MEMBERS) for i in range(count)]
         await cluster.kill(*victims)
-        await wait_for_exit([*children], timeout=10)
+        await wait_for_exit(children, timeout=10)
         await cluster.start(*victims)
         await transfers.continue_for(300)
     with pytest.raises(CommandFailed, match="time limit"):

@@ -12,6 +12,7 @@ import pytest
 from examples.support.children import TOP
 from tests.objects.processes.cluster import MEMBERS, three_processes
 from tests.objects.processes.ledger import Ledger
+from tests.objects.processes.member import STABLE_LEADER
 
 OTHER_PYTHON = TOP / "build/other-python/bin/python"
 OLDEST_PYDANTIC = TOP / "build/oldest-pydantic"
@@ -25,6 +26,8 @@ async def test_members_with_other_python_versions_store_the_same_records(tmp_pat
     """Since 3.12, `sum` of floats has another result."""
     async with three_processes(Ledger, tmp_path, "child") as cluster:
         cluster.pythons[1] = (str(OTHER_PYTHON),)
+        for environment in cluster.environments:
+            environment.update(STABLE_LEADER)
         await cluster.start(*MEMBERS)
         results = {}
         for i in (0, 1):
@@ -36,6 +39,8 @@ async def test_members_with_other_python_versions_store_the_same_records(tmp_pat
 
         await cluster.kill(*MEMBERS)
         cluster.pythons[:2] = reversed(cluster.pythons[:2])
+        for environment in cluster.environments:
+            environment.clear()  # this start needs an election
         await cluster.start(*MEMBERS)
         assert await cluster.agreed(Ledger.all_sums) == [*results.values()]
 

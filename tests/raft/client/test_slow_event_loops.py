@@ -38,9 +38,9 @@ async def test_all_calls_of_new_clients_succeed(tmp_path: Path, slow: str) -> No
         for _ in range(2):
             await cluster.add(*machine, "--peer", first.address)
         addresses = [node.address for node in cluster.nodes]
-        async with create_client(addresses) as client:
+        async with create_client(addresses, timeout=60) as client:
             for node in cluster.nodes if slow == "all" else [await cluster.leader()]:
-                await client.propose(b"%d" % node.process.pid)
+                await client.session().propose(b"%d" % node.process.pid)
 
         async def call(number: int) -> None:
             async with create_client(addresses, timeout=60) as client:

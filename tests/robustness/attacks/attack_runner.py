@@ -250,14 +250,14 @@ def _reset_peak(node: NodeProcess) -> None:
 
 @asynccontextmanager
 async def attacked_cluster(
-    directory: Path, *, worst_write: float = ELECTION_TIMEOUT, hold: float = 2.0
+    directory: Path, *, worst_write: float = ELECTION_TIMEOUT, hold: float = 2.0, **settings: Any
 ) -> AsyncIterator[AttackRunner]:
     """Start three nodes and a client that writes continuously, and yield the runner.
 
-    Raise the client's error at the end if a write failed.
+    `settings` replace those in `SETTINGS`. Raise the client's error at the end if a write failed.
     """
     machine = ("--machine", "tests.robustness.state_machine:Sink")
-    async with ProcessCluster(directory, **SETTINGS) as cluster:
+    async with ProcessCluster(directory, **SETTINGS | settings) as cluster:
         first_node = await cluster.add(*machine)
         for _ in range(2):
             await cluster.add("--peer", first_node.address, *machine)

@@ -34,8 +34,11 @@ async def test_cluster_withstands_all_attacks(
     # With this setting, the nodes are new interpreters. The memory limits were not made for forks.
     monkeypatch.setenv("PYTHONHASHSEED", "random")
     random = Random(4)
-    # Twice the limit of `make soak`, because the machine also runs other tests.
-    async with attacked_cluster(tmp_path, worst_write=2 * ELECTION_TIMEOUT, hold=1) as runner:
+    # Twice the limit of `make soak`, because the machine also runs other tests. A delay below this
+    # limit must cause no election either, so it is also the election timeout of ten ticks.
+    limit = 2 * ELECTION_TIMEOUT
+    cluster = attacked_cluster(tmp_path, worst_write=limit, hold=1, tick_interval=limit / 10)
+    async with cluster as runner:
         for attack in attacks:
             cost = await runner.run(attack, random)
             assert not cost.faults, cost

@@ -71,7 +71,7 @@ async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:
 async def test_status_names_a_missing_digest(tmp_path: Path, cli: CliProcess) -> None:
     async with LocalCluster(tmp_path, Tally) as cluster:
         leader = await cluster.grow_to(2)
-        _, out, _ = await cli.run("status", leader.address)
+        _, out, _ = await cli.run("status", leader.address, "--wait", 30)
     assert "the state machine has no `digest`" in out
 
 

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftify import Node
+from raftify import Config, Node, RaftConfig
 from raftify.objects.processes import effects
 from raftify.objects.processes.template import Child, ChildKind, Template
 from raftify.objects.store.jobs import JobRecord, Jobs, JobState
@@ -358,10 +358,10 @@ async def test_an_effect_can_end_its_own_forks(agency: Agency) -> None:
 @pytest.mark.long
 async def test_a_transfer_moves_a_running_effect_to_the_new_leader(tmp_path: Path) -> None:
     addresses = [free_address(), free_address()]
-    nodes = [
-        Node(Errands, address=each, cluster=addresses, data_dir=tmp_path / each, subprocess=True)
-        for each in addresses
-    ]
+    # An election would interrupt the effects, too, and a transfer must end within this timeout.
+    config = Config(raft_config=RaftConfig(election_tick=50))
+    options: dict[str, Any] = {"cluster": addresses, "config": config, "subprocess": True}
+    nodes = [Node(Errands, address=each, data_dir=tmp_path / each, **options) for each in addresses]
     async with AsyncExitStack() as stack:
         await asyncio.gather(*map(stack.enter_async_context, nodes))
         await asyncio.gather(*(node.ready() for node in nodes))

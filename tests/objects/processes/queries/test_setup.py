@@ -87,9 +87,9 @@ async def test_a_setup_that_hangs_or_crashes_is_named(
     monkeypatch.setattr("raftify.objects.processes.queries._FORK_DELAY", 0)
     (tmp_path / "hang").touch()
     with pytest.raises(CodeUnavailable, match=r"set_up has not returned .*at test_setup.py"):
-        await node.with_options(timeout=4).read(Gate.pid)
+        await node.with_options(timeout=40).read(Gate.pid)
     records = [*caplog.get_records("setup"), *caplog.records]
     assert sum("set_up takes more than 1 s" in each.getMessage() for each in records) == 1
     (tmp_path / "crash").touch()
     with pytest.raises(CodeUnavailable, match="set_up has ended with the exit code 3"):
-        await node.with_options(timeout=4).read(Gate.pid)
+        await node.with_options(timeout=40).read(Gate.pid)

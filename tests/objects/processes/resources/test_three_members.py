@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.objects.processes.cluster import MEMBERS, ThreeProcesses, three_processes
+from tests.objects.processes.member import STABLE_LEADER
 from tests.objects.processes.resources.harms import Harm, Harms
 from tests.support.process_tree import (
     TIMEOUT,
@@ -78,6 +79,8 @@ def has_leak(pid: int, descriptors: int) -> bool:
 
 async def test_each_call_has_one_right_result_and_nothing_is_left(tmp_path: Path) -> None:
     async with three_processes(Harms, tmp_path, "child") as cluster:
+        for environment in cluster.environments:
+            environment.update(STABLE_LEADER)
         await cluster.start(*MEMBERS)
         client = cluster.client
         await client.call(Harms.open, "fixed", 7)
