@@ -16,14 +16,20 @@ so it adds 2 to the sum. If a flipped page number brings the old record back, th
 2 less than the summary. Later writes keep this difference, and each scan of the whole file finds
 it. The number of the transaction shows at once if the whole file has returned to an earlier state.
 
+A write frees only the first records of a large deleted range. It stores the rest as a pending range
+after the summary, and readers do not see its records (`lmdb_ranges.py`). `free` deletes them in
+steps. The writes also call it, in proportion to their size, so that dead records cannot accumulate
+on a busy member. These records count in the sum and in `size_bytes` until they are freed.
+
 Writes are not synced, because the log is durable (see `directory.py`). A background thread still
 syncs a large file from time to time. Otherwise the kernel would write many pages at once, and the
 syncs of the log would wait for them.
 
 Invariants:
 
-- `write` is one LMDB transaction, and a reader sees the file as it was when the reader was opened.
-  This also holds if a process that uses the file copies it (`LmdbLocks`).
+- The changes of a `write` are one LMDB transaction, and a reader sees the file as it was when the
+  reader was opened. This also holds if a process that uses the file copies it (`LmdbLocks`).
+- The time of a write does not depend on the size of its ranges. `free` changes no result of a read.
 - A write continues only the state that the previous write has left. A reader sees no older state.
 - A scan of the whole file ends without an error only if it has returned the records that were
   written. So a snapshot has no wrong record. Other reads can miss a record that a damaged page
@@ -54,7 +60,16 @@ import lmdb
 from raftify.concurrency.files import LOCK_SUFFIX, LmdbLocks, OpenFiles, limit_advice
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.lmdb_map import can_grow, open_environment, possible_growth
-from raftify.objects.store.records import CLOSED, END, FRAMEWORK, Changes, FileId, StoreReader
+from raftify.objects.store.lmdb_ranges import KeyRange, PendingRanges, decode_pending
+from raftify.objects.store.records import (
+    CLOSED,
+    END,
+    FIRST_KEY,
+    FRAMEWORK,
+    Changes,
+    FileId,
+    StoreReader,
+)
 
 if TYPE_CHECKING:
     from lmdb import _StatDict
@@ -64,9 +79,8 @@ T = TypeVar("T")
 #: A stored value ends with the CRC-32 of its key and its data. The CRC-32 of key, data and this
 #: checksum is always the same number. So a check needs no copy of the data without its checksum.
 _RESIDUE: Final = 0x2144DF1C
-#: The key of the `Summary`. It is the lowest possible key, and scans begin after it.
+#: The key of the `Summary`. The encoded `PendingRanges` follow it in the value, if there are any.
 _SUMMARY_KEY: Final = FRAMEWORK
-_FIRST_KEY: Final = _SUMMARY_KEY + b"\0"
 _SUMMARY: Final = Struct("<QQ")
 _SUM_MODULUS: Final = 1 << 64
 _OUT_OF_ORDER: Final = "its keys are not in order"
@@ -75,6 +89,15 @@ _OUT_OF_ORDER: Final = "its keys are not in order"
 _FIRST_BATCH: Final = 2
 _MAX_BATCH: Final = 256
 _BATCH_BYTES: Final = 1 << 18
+#: The work of deleting records is counted in bytes: those of each value, and these for each record.
+_RECORD_COST_BYTES: Final = 256
+#: A write frees this much of a deleted range itself: about 400 small records. A range of this size
+#: is common, and would cost more as a pending one.
+_AT_ONCE_BYTES: Final = 128 << 10
+#: One call of `free` deletes this much, and moves this much: about 800 small records.
+_STEP_BYTES: Final = 256 << 10
+#: Writes free this multiple of their size, so that the freeing is faster than the writing.
+_FREED_PER_WRITTEN: Final = 2
 #: A thread syncs a large file after about this number of changed bytes. Otherwise the kernel writes
 #: the changes of half a minute at once, and the syncs of the log wait for them.
 _UNSYNCED_BYTES: Final = 16 << 20
@@ -124,6 +147,10 @@ class LmdbRecords:
         self.on_damage: Callable[[str], None] | None = None
         #: The first damage that was found in this file, or "". It never ends.
         self.damage = ""
+        #: True while `free` has work. For an existing file, `check` sets it.
+        self.has_pending_ranges = False
+        #: The work for which the writes have not yet called `free`. It is less than one step.
+        self._due_bytes = 0
         self._is_readonly = readonly
         #: A write waits for the end of the open readers, because the memory map must grow.
         self._refuses_readers = False
@@ -163,7 +190,7 @@ class LmdbRecords:
             try:
                 transaction = self._begin_read()
                 try:  # optimized: an ExitStack would cost more than the check
-                    summary = _read_summary(self, transaction, transaction.id())
+                    summary, pending = _read_summary(self, transaction, transaction.id())
                     if summary.transaction < written.transaction:
                         raise self._other_state(summary, written)  # noqa: TRY301 - only cleanup
                 except BaseException:
@@ -171,7 +198,7 @@ class LmdbRecords:
                     raise
             except lmdb.Error as error:
                 raise self.translate(error, "read") from error
-            reader = _LmdbReader(self, transaction, summary)
+            reader = _LmdbReader(self, transaction, summary, pending)
             self._readers.add(reader)
         return reader
 
@@ -230,30 +257,60 @@ class LmdbRecords:
             StorageCorrupted: the file is damaged.
         """
         self._with_room(self._write, changes)
+        if self.has_pending_ranges:
+            self._free_after(changes)
 
     def _write(self, changes: Iterable[Changes]) -> None:
         with self._environment.begin(write=True) as transaction:
-            self._check_last_write(transaction, transaction.id() - 1)
-            cursor = transaction.cursor()
-            checksums = self.summary.checksums
+            writer = self._start_write(transaction)
             # Merge the changes, so that each key is written once. Before a range is deleted,
             # the earlier changes must be in the file.
             merged: dict[bytes, bytes | None] = {}
             for change in changes:
                 for low, high in change.ranges:
-                    checksums += _update(cursor, merged)
+                    writer.update(merged)
                     merged = {}
-                    checksums -= _delete_range(self, cursor, low, high)
+                    writer.delete_range(low, high)
                 merged |= change.records
-            checksums += _update(cursor, merged)
-            summary = _write_summary(transaction, checksums)
-            stat = transaction.stat()
-        self._remember_write(summary, stat)
+            writer.update(merged)
+            writer.finish()
+        self._remember_write(writer)
         if self.size_bytes > 2 * _UNSYNCED_BYTES:
-            # Estimate the changed pages: one for each record, and the pages above them, which LMDB
-            # copies.
-            pages = len(merged) + 2 * stat["depth"]
-            self._sync_later(pages * stat["psize"] + sum(len(v or b"") for v in merged.values()))
+            self._sync_later(len(merged), sum(len(value or b"") for value in merged.values()))
+
+    def _free_after(self, changes: Iterable[Changes]) -> None:
+        """Do the steps that are due for written `changes`. A failed step does not fail them."""
+        written = sum(_cost(value) for each in changes for value in each.records.values())
+        steps, self._due_bytes = divmod(self._due_bytes + _FREED_PER_WRITTEN * written, _STEP_BYTES)
+        with suppress(StorageError):  # damage is reported to `on_damage`
+            for _ in range(steps):
+                self.free()
+
+    def free(self) -> None:
+        """Do one short step of the work that deleted ranges have left, if there is any.
+
+        Raises:
+            StorageFull: the disk refused a write. Later calls continue the work.
+            StorageCorrupted: the file is damaged.
+        """
+        # These are two transactions, because a move needs space. It must not keep the deletions
+        # from freeing a full disk.
+        for step in (_Writer.delete_dead, _Writer.move_back):
+            if self.has_pending_ranges:
+                self._with_room(self._write_step, step)
+
+    def _write_step(self, step: Callable[[_Writer], None]) -> None:
+        with self._environment.begin(write=True) as transaction:
+            writer = self._start_write(transaction)
+            step(writer)
+            writer.finish()
+        self._remember_write(writer)
+        if self.size_bytes > 2 * _UNSYNCED_BYTES:
+            self._sync_later(0, writer.moved_bytes)
+
+    def _start_write(self, transaction: lmdb.Transaction[bytes]) -> _Writer:
+        pending = self._check_last_write(transaction, transaction.id() - 1)
+        return _Writer(self, transaction, pending)
 
     def check(self) -> None:
         """Raise StorageCorrupted unless the file is at its last write. This reads only one record.
@@ -264,27 +321,35 @@ class LmdbRecords:
         if change := self._files.find_change():
             raise self._unusable(change)  # the text names the file
         with self._errors("check", StorageError), self._environment.begin() as transaction:
-            self._check_last_write(transaction, transaction.id())
+            self.has_pending_ranges = bool(self._check_last_write(transaction, transaction.id()))
 
-    def _check_last_write(self, transaction: lmdb.Transaction[bytes], number: int) -> None:
+    def _check_last_write(
+        self, transaction: lmdb.Transaction[bytes], number: int
+    ) -> PendingRanges | None:
         """Report damage unless the last write has left the state that `transaction` sees.
 
         Args:
             number: LMDB's number for that state.
+
+        Returns:
+            The pending ranges of that state, if it has any.
         """
-        if (summary := _read_summary(self, transaction, number)) != self.summary:
+        summary, pending = _read_summary(self, transaction, number)
+        if summary != self.summary:
             raise self._other_state(summary, self.summary)
         if number != summary.transaction:
             raise self.damaged(f"write {summary.transaction} now has the number {number}")
         # The quota depends on `size_bytes`. With a wrong length, LMDB would overwrite used pages.
         if transaction.stat() != self._stat or self._read_length() != self.length_bytes:
             raise self.damaged("its numbers of pages and records have changed without a write")
+        return pending
 
-    def _remember_write(self, summary: Summary, stat: _StatDict) -> None:
+    def _remember_write(self, writer: _Writer) -> None:
         """Keep the values of a committed write, which `_check_last_write` expects in the file."""
-        self.summary = summary
+        self.summary = writer.summary
+        self.has_pending_ranges = writer.pending is not None
         self._refuses_readers = False
-        self._stat = stat
+        self._stat = writer.stat
         self.length_bytes = self._read_length()
 
     def _other_state(self, found: Summary, written: Summary) -> StorageCorrupted:
@@ -292,9 +357,12 @@ class LmdbRecords:
             f"it has the state of write {found.transaction} instead of {written.transaction}"
         )
 
-    def _sync_later(self, changed_bytes: int) -> None:
-        """Count `changed_bytes`, and start a background sync if it is due and none is running."""
-        self._unsynced_bytes += changed_bytes
+    def _sync_later(self, scattered_records: int, value_bytes: int) -> None:
+        """Count a write, and start a background sync if it is due and none is running."""
+        # Estimate the changed pages: one for each record, and the pages above them, which LMDB
+        # copies.
+        pages = scattered_records + 2 * self._stat["depth"]
+        self._unsynced_bytes += pages * self._stat["psize"] + value_bytes
         is_busy = self._syncing is not None and self._syncing.is_alive()
         if self._unsynced_bytes > _UNSYNCED_BYTES and not is_busy:
             self._unsynced_bytes = 0
@@ -321,12 +389,10 @@ class LmdbRecords:
 
     def _append(self, sealed: list[tuple[bytes, bytes]]) -> None:
         with self._environment.begin(write=True) as transaction:
-            self._check_last_write(transaction, transaction.id() - 1)
-            checksums = self.summary.checksums + _sum_of_checksums(sealed)
-            summary = _write_summary(transaction, checksums)
-            transaction.cursor().putmulti(sealed, append=True)
-            stat = transaction.stat()
-        self._remember_write(summary, stat)
+            writer = self._start_write(transaction)
+            writer.append(sealed)
+            writer.finish()
+        self._remember_write(writer)
 
     def sync(self) -> None:
         with self._errors("sync"):
@@ -388,24 +454,31 @@ class LmdbRecords:
 
 def _read_summary(
     records: LmdbRecords, transaction: lmdb.Transaction[bytes], number: int
-) -> Summary:
-    """Return the stored summary. Report damage if it is older than transaction `number`.
+) -> tuple[Summary, PendingRanges | None]:
+    """Return the stored summary, and the pending ranges if there are any.
 
-    It can be newer. LMDB gives a reader its number before it reads the meta page, which a later
-    write can have replaced by then.
+    Report damage if the summary is older than transaction `number`. It can be newer. LMDB gives a
+    reader its number before it reads the meta page, which a later write can have replaced by then.
     """
     summary = Summary()
+    pending = None
     if (stored := transaction.get(_SUMMARY_KEY)) is not None:
         _verify(records, _SUMMARY_KEY, stored)
         summary = Summary(*_SUMMARY.unpack_from(stored))
+        if encoded := stored[_SUMMARY.size : -4]:
+            pending = decode_pending(encoded)
     if summary.transaction < number:
         raise records.damaged(f"transaction {number} has the state of write {summary.transaction}")
-    return summary
+    return summary, pending
 
 
-def _write_summary(transaction: lmdb.Transaction[bytes], checksums: int) -> Summary:
+def _write_summary(
+    transaction: lmdb.Transaction[bytes], checksums: int, pending: PendingRanges | None
+) -> Summary:
     summary = Summary(transaction.id(), checksums % _SUM_MODULUS)
     value = _SUMMARY.pack(*summary)
+    if pending is not None:
+        value += pending.encode()
     transaction.put(_SUMMARY_KEY, value + crc32(value, crc32(_SUMMARY_KEY)).to_bytes(4, "little"))
     return summary
 
@@ -435,19 +508,112 @@ def _update(cursor: lmdb.Cursor[bytes], records: dict[bytes, bytes | None]) -> i
     return growth
 
 
-def _delete_range(records: LmdbRecords, cursor: lmdb.Cursor[bytes], low: bytes, high: bytes) -> int:
-    """Delete the records with `low <= key < high`, and return the sum of their checksums.
+def _cost(value: bytes | None) -> int:
+    """Return the work of deleting or moving a record, in bytes."""
+    return _RECORD_COST_BYTES + len(value or b"")
 
-    LMDB uses an emptied page again at once, so the memory does not grow with the range.
-    """
-    checksums = 0
-    if next(_search(records, cursor, max(low, _FIRST_KEY)), None):
-        while b"" < cursor.key() < high:  # the key is empty after the last record
-            checksums += int.from_bytes(cursor.value()[-4:], "little")
+
+class _Writer:
+    """The changes of one write transaction, with their effect on the summary."""
+
+    #: `finish` sets these.
+    summary: Summary
+    stat: _StatDict
+
+    def __init__(
+        self,
+        records: LmdbRecords,
+        transaction: lmdb.Transaction[bytes],
+        pending: PendingRanges | None,
+    ) -> None:
+        self.pending = pending
+        self.moved_bytes = 0
+        self._records = records
+        self._transaction = transaction
+        self._cursor = transaction.cursor()
+        self._checksums = records.summary.checksums
+        #: The work that `_delete_first` may still do.
+        self._budget_bytes = 0
+
+    def finish(self) -> None:
+        """Write the summary. The caller then commits the transaction."""
+        self.summary = _write_summary(self._transaction, self._checksums, self.pending)
+        self.stat = self._transaction.stat()
+
+    def append(self, sealed: list[tuple[bytes, bytes]]) -> None:
+        self._checksums += _sum_of_checksums(sealed)
+        self._cursor.putmulti(sealed, append=True)
+
+    def update(self, records: dict[bytes, bytes | None]) -> None:
+        if self.pending is not None:
+            records = {self.pending.key_for_write(key): value for key, value in records.items()}
+        self._checksums += _update(self._cursor, records)
+
+    def delete_range(self, low: bytes, high: bytes) -> None:
+        """Delete the records with `low <= key < high`. Of many, most become a dead range."""
+        pending = self.pending or PendingRanges()
+        self._budget_bytes = _AT_ONCE_BYTES
+        for part in pending.parts(max(low, FIRST_KEY), high):
+            if self._delete_first(part) is not None:
+                pending.add(part)
+        self.pending = pending or None
+
+    def delete_dead(self) -> None:
+        """Delete the first records of the dead ranges."""
+        pending = self.pending or PendingRanges()
+        self._budget_bytes = _STEP_BYTES
+        while pending.dead and self._budget_bytes > 0:
+            if (rest := self._delete_first(pending.dead[0])) is None:
+                del pending.dead[0]
+            else:
+                pending.dead[0] = rest
+        self.pending = pending or None
+
+    def move_back(self) -> None:
+        """Move the first redirected records to their keys, and shorten their redirects."""
+        pending = self.pending or PendingRanges()
+        self._budget_bytes = _STEP_BYTES
+        moved: dict[bytes, bytes | None] = {}
+        while self._budget_bytes > 0 and (part := pending.first_movable()) is not None:
+            rest = self._delete_first(part, moved)
+            pending.end_redirect(part.low, part.high if rest is None else rest.low)
+        self._checksums += _update(self._cursor, moved)
+        self.moved_bytes = sum(map(_cost, moved.values()))
+        self.pending = pending or None
+
+    def _delete_first(
+        self, part: KeyRange, deleted: dict[bytes, bytes | None] | None = None
+    ) -> KeyRange | None:
+        """Delete records of `part` until the budget ends. Return the rest if it has a record.
+
+        Args:
+            deleted: receives the deleted records, without their prefix and their checksum.
+        """
+        cursor = self._cursor
+        low, high, _ = part.in_file()
+        has_record = next(_search(self._records, cursor, low), None) is not None
+        while has_record:
+            key, stored = cursor.item()
+            if not key:  # the cursor is after the last record
+                break
+            # A damaged key could end the range early, or bring another record into it. And a move
+            # would give a damaged value a valid checksum.
+            if crc32(stored, crc32(key)) != _RESIDUE:
+                raise _bad_record(self._records, key)
+            if key < low:
+                raise self._records.damaged(_OUT_OF_ORDER)
+            if key >= high:
+                break
+            if self._budget_bytes <= 0:
+                return part._replace(low=key[len(part.prefix) :])
+            if deleted is not None:
+                deleted[key[len(part.prefix) :]] = stored[:-4]
+            self._budget_bytes -= _RECORD_COST_BYTES + len(stored)
+            self._checksums -= int.from_bytes(stored[-4:], "little")
             cursor.delete()
-        if cursor.key():  # a damaged key can have ended the loop
-            _verify(records, *cursor.item())
-    return checksums
+            low = key
+        self._budget_bytes -= _RECORD_COST_BYTES  # an empty range also takes time
+        return None
 
 
 class _LmdbReader:
@@ -457,9 +623,14 @@ class _LmdbReader:
     """
 
     def __init__(
-        self, records: LmdbRecords, transaction: lmdb.Transaction[bytes], summary: Summary
+        self,
+        records: LmdbRecords,
+        transaction: lmdb.Transaction[bytes],
+        summary: Summary,
+        pending: PendingRanges | None,
     ) -> None:
         self._summary = summary
+        self._pending = pending
         self._open: tuple[LmdbRecords, lmdb.Transaction[bytes]] | None = records, transaction
         self._lock = Lock()
 
@@ -469,6 +640,8 @@ class _LmdbReader:
             return self._open is not None
 
     def get(self, key: bytes, /) -> bytes | None:
+        if self._pending is not None:
+            key = self._pending.key_in_file(key)
         with self._lock:
             if self._open is None:
                 raise StorageError(CLOSED)
@@ -487,11 +660,39 @@ class _LmdbReader:
     def scan(
         self, low: bytes, high: bytes, /, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
+        if (low, high) == (b"", END):
+            return self._scan_whole_file(reverse=reverse)
+        low = max(low, FIRST_KEY)
+        if self._pending is None:
+            return self._scan_file(low, high, reverse=reverse)
+        return self._scan_parts(self._pending.parts(low, high), reverse=reverse)
+
+    def _scan_whole_file(self, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        """Yield all records, and then verify their sum. It includes the dead records."""
+        pending = self._pending or PendingRanges()
+        sums: list[int] = []
+        yield from self._scan_parts(pending.parts(FIRST_KEY, END), sums, reverse=reverse)
+        for _ in self._scan_parts(pending.dead, sums, reverse=False):
+            pass
+        self._check_sum(sum(sums))
+
+    def _scan_parts(
+        self, parts: list[KeyRange], sums: list[int] | None = None, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Like `_scan_file`, for sorted ranges. The keys do not have the prefixes of the ranges."""
+        for part in reversed(parts) if reverse else parts:
+            low, high, _ = part.in_file()
+            items = self._scan_file(low, high, sums, reverse=reverse)
+            if part.prefix:
+                items = ((key[len(part.prefix) :], value) for key, value in items)
+            yield from items
+
+    def _scan_file(
+        self, low: bytes, high: bytes, sums: list[int] | None = None, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the records of a range of the file. Add the sums of their checksums to `sums`."""
         count = _FIRST_BATCH
         is_complete = False
-        is_whole_file = (low, high) == (b"", END)
-        low = max(low, _FIRST_KEY)
-        checksums = 0
         while not is_complete:
             items, is_complete = self._read(low, high, count, reverse=reverse)
             for key, stored in items:
@@ -501,10 +702,8 @@ class _LmdbReader:
             if items:
                 low, high = (low, items[-1][0]) if reverse else (items[-1][0] + b"\0", high)
             count = min(4 * count, _MAX_BATCH)
-            if is_whole_file:
-                checksums += _sum_of_checksums(items)
-        if is_whole_file:
-            self._check_sum(checksums)
+            if sums is not None:
+                sums.append(_sum_of_checksums(items))
 
     def _check_sum(self, checksums: int) -> None:
         """Report damage unless the checksums of all records have the sum in the summary.

@@ -8,6 +8,9 @@ the pages and the pages that it changes.
 For example, a reader has the pages [A, B, C], and a write changes a key in B. The new version is
 [A, B', C]. The reader keeps B, and needs no lock.
 
+A deleted range only takes its pages out of the list. Python needs tens of milliseconds to free a
+million records. So the pages of a large range are kept, and `free` releases them in steps.
+
 Invariants:
 
 - A version and its pages never change after `write` has published them.
@@ -26,6 +29,8 @@ from raftify.objects.store.records import CLOSED, Changes, StoreReader
 
 #: A page that reaches twice this number of records is split into pages of this size.
 _PAGE_RECORDS: Final = 128
+#: The number of deleted pages that each write and each call of `free` release.
+_STEP_PAGES: Final = 128
 
 
 class _Pages(NamedTuple):
@@ -45,6 +50,11 @@ class MemoryRecords:
 
     def __init__(self) -> None:
         self._current = _Pages([b""], [{}])
+        self._deleted_pages: list[dict[bytes, bytes]] = []
+
+    @property
+    def has_pending_ranges(self) -> bool:
+        return bool(self._deleted_pages)
 
     def reader(self) -> StoreReader:
         return _MemoryReader(self._current)
@@ -54,17 +64,25 @@ class MemoryRecords:
         new = _Pages([*self._current.starts], [*self._current.pages])
         for change in changes:
             for low, high in change.ranges:
-                _delete_range(new, low, high)
+                self._deleted_pages += _delete_range(new, low, high)
             _update(new, change.records)
         self._current = new
+        self.free()
+
+    def free(self) -> None:
+        """Release some pages of deleted ranges."""
+        del self._deleted_pages[-_STEP_PAGES:]
 
 
-def _delete_range(version: _Pages, low: bytes, high: bytes) -> None:
+def _delete_range(version: _Pages, low: bytes, high: bytes) -> list[dict[bytes, bytes]]:
+    """Delete the records with `low <= key < high`, and return the pages that are no longer used."""
     first, end = bisect_right(version.starts, low) - 1, bisect_left(version.starts, high)
+    deleted = version.pages[first:end]
     if first < end:
         # Only the first and the last of these pages can have keys outside of the range.
         outer = version.pages[first] | version.pages[end - 1]
         _replace(version, first, end, [item for item in outer.items() if not low <= item[0] < high])
+    return deleted
 
 
 def _update(version: _Pages, records: Mapping[bytes, bytes | None]) -> None:

@@ -21,7 +21,7 @@ from typing import Annotated, BinaryIO, Final
 from msgspec import DecodeError, Meta, msgpack
 
 from raftify.errors import ConfigError, StorageCorrupted, StorageError
-from raftify.objects.store.records import END, FRAMEWORK, MAX_KEY_BYTES, Reader
+from raftify.objects.store.records import END, FIRST_KEY, MAX_KEY_BYTES, Reader
 
 _FORMAT_NAME: Final = b"raftify records "
 MAGIC: Final = _FORMAT_NAME + b"1\n"
@@ -79,7 +79,7 @@ def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
             "the cluster's data is not that of a State class: start this node with the program "
             "that the other members run, or check the data directory and the cluster's addresses"
         )
-    last = FRAMEWORK  # no record has this key, because the file of the records uses it
+    last = b""
     while size := int.from_bytes(_read(file, 4)):
         try:
             block = _decode_block(_read(file, size))
@@ -88,6 +88,8 @@ def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
         keys = [last, *[key for key, _ in block]]
         if any(before >= after for before, after in pairwise(keys)):
             raise StorageCorrupted("the records in the snapshot are not in key order")
+        if block and block[0][0] < FIRST_KEY:
+            raise StorageCorrupted("the snapshot of the records has a reserved key")
         last = keys[-1]
         yield block
         _release_gil()

@@ -372,7 +372,11 @@ class Table(MutableMapping[K, V]):
         return count
 
     def clear(self) -> None:
-        """Delete all records without reading them. It is one change in the log."""
+        """Delete all records without reading them. It is one change in the log.
+
+        Its time does not depend on the size of the table, and new records can be added at once.
+        Each member frees the disk space in the background, in a few seconds for a million records.
+        """
         self.delete_range()
 
     def _check_open(self) -> None:

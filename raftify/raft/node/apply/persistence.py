@@ -19,6 +19,10 @@ tick also wakes the applier, which rebuilds a damaged state. The wait for disk s
 `StateMachineRunner`, and `StorageQuota` decides about the transfer in that case. After each check
 of the log directory, the state machine can check that its own files are still in place.
 
+A state machine can postpone long work, such as freeing a million deleted records. A tick then
+starts a task that calls `clean_up` until the work is done. Each call is queued on the state
+machine's thread after the previous one has returned, so an entry waits for one step at most.
+
 Invariants:
 
 - A state gets no checkpoint if it is damaged, differs from that of other members, or was stopped in
@@ -89,6 +93,8 @@ class PersistentState:
         self._transferring: asyncio.Task[None] | None = None
         #: The latest call of the state machine's `check_files`.
         self._checking: asyncio.Future[None] | None = None
+        #: The latest task that calls the state machine's `clean_up`.
+        self._cleaning: asyncio.Task[None] | None = None
 
     async def open(self) -> Checkpoint | None:
         """Continue with the stored state, and return its checkpoint.
@@ -157,12 +163,18 @@ class PersistentState:
         self._state.conf_applied_index = index
 
     def on_tick(self) -> None:
-        """Wake the applier for damaged files. Transfer the leadership if this node cannot lead."""
+        """Wake the applier for damaged files. Transfer the leadership if this node cannot lead.
+
+        Also start the work that the state machine has postponed.
+        """
         machine = self._runner.persistent
         if machine is None:
             return
         if not machine.is_usable:
             self._applier.wake()
+        if machine.needs_clean_up and (self._cleaning is None or self._cleaning.done()):
+            self._cleaning = asyncio.create_task(self._clean_up(machine))
+            self._context.background.add(self._cleaning, "clean up the state")
         # The disks of the others can be full, too, although their last probes do not show it yet.
         must_leave = self._state.is_leader and not machine.can_lead and not machine.lack_of_space
         if must_leave and (self._transferring is None or self._transferring.done()):
@@ -172,6 +184,17 @@ class PersistentState:
                 attempt = transfer.transfer_unless_recent(among=ready)
                 self._transferring = asyncio.create_task(attempt)
                 self._context.background.add(self._transferring, "transfer leadership")
+
+    async def _clean_up(self, machine: PersistentStateMachine) -> None:
+        """Call `clean_up` until its work is done, or a step fails.
+
+        The calls do not take the runner's lock. An `apply` that waits for space holds that lock,
+        and these steps can free the space.
+        """
+        is_stopping = self._runner.is_stopping  # it is set before the call of `close`
+        with suppress(StorageError):  # the next tick tries again, or starts the rebuild
+            while machine.needs_clean_up and not machine.damage and not is_stopping.is_set():
+                await self._context.executors.machine.run(machine.clean_up)
 
     def check_files(self) -> None:
         """Start the state machine's `check_files`, unless the last call still waits for the thread.
