@@ -60,7 +60,7 @@ import lmdb
 from raftify.concurrency.files import LOCK_SUFFIX, LmdbLocks, OpenFiles, limit_advice
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.lmdb_map import can_grow, open_environment, possible_growth
-from raftify.objects.store.lmdb_ranges import KeyRange, PendingRanges, decode_pending
+from raftify.objects.store.lmdb_ranges import FileRange, PendingRanges, decode_pending
 from raftify.objects.store.records import (
     CLOSED,
     END,
@@ -582,8 +582,8 @@ class _Writer:
         self.pending = pending or None
 
     def _delete_first(
-        self, part: KeyRange, deleted: dict[bytes, bytes | None] | None = None
-    ) -> KeyRange | None:
+        self, part: FileRange, deleted: dict[bytes, bytes | None] | None = None
+    ) -> FileRange | None:
         """Delete records of `part` until the budget ends. Return the rest if it has a record.
 
         Args:
@@ -677,7 +677,7 @@ class _LmdbReader:
         self._check_sum(sum(sums))
 
     def _scan_parts(
-        self, parts: list[KeyRange], sums: list[int] | None = None, *, reverse: bool
+        self, parts: list[FileRange], sums: list[int] | None = None, *, reverse: bool
     ) -> Iterator[tuple[bytes, bytes]]:
         """Like `_scan_file`, for sorted ranges. The keys do not have the prefixes of the ranges."""
         for part in reversed(parts) if reverse else parts:

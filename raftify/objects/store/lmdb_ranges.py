@@ -51,16 +51,16 @@ _LOW: Final = attrgetter("low")
 _HIGH: Final = attrgetter("high")
 
 
-class KeyRange(NamedTuple):
+class FileRange(NamedTuple):
     """The keys with `low <= key < high`. The file has their records at `prefix + key`."""
 
     low: bytes
     high: bytes
     prefix: bytes = b""
 
-    def in_file(self) -> KeyRange:
+    def in_file(self) -> FileRange:
         """Return the range of the keys in the file."""
-        return KeyRange(self.prefix + self.low, self.prefix + self.high)
+        return FileRange(self.prefix + self.low, self.prefix + self.high)
 
 
 class PendingRanges(Struct, array_like=True):
@@ -72,8 +72,8 @@ class PendingRanges(Struct, array_like=True):
         prefixes: the number of prefixes that were used since the lists were last empty.
     """
 
-    dead: list[KeyRange] = []
-    redirects: list[KeyRange] = []
+    dead: list[FileRange] = []
+    redirects: list[FileRange] = []
     prefixes: int = 0
 
     def __bool__(self) -> bool:
@@ -98,18 +98,18 @@ class PendingRanges(Struct, array_like=True):
         _cut(self.redirects, key, key + b"\0")
         return key
 
-    def parts(self, low: bytes, high: bytes) -> list[KeyRange]:
+    def parts(self, low: bytes, high: bytes) -> list[FileRange]:
         """Divide a range into parts that each have one prefix, or none. They are in key order."""
         parts = []
         for redirect in self.redirects[_overlap(self.redirects, low, high)]:
             start = max(low, redirect.low)
             stop = min(high, redirect.high)
-            parts += [KeyRange(low, start), KeyRange(start, stop, redirect.prefix)]
+            parts += [FileRange(low, start), FileRange(start, stop, redirect.prefix)]
             low = stop
-        parts.append(KeyRange(low, high))
+        parts.append(FileRange(low, high))
         return [part for part in parts if part.low < part.high]
 
-    def add(self, part: KeyRange) -> None:
+    def add(self, part: FileRange) -> None:
         """Make the records of one of the `parts` dead, and redirect it to an empty place."""
         dead = part.in_file()
         self.dead.insert(_cut(self.dead, dead.low, dead.high), dead)
@@ -118,7 +118,7 @@ class PendingRanges(Struct, array_like=True):
         position = _cut(self.redirects, part.low, part.high)
         self.redirects.insert(position, part._replace(prefix=prefix))
 
-    def first_movable(self) -> KeyRange | None:
+    def first_movable(self) -> FileRange | None:
         """Return the start of the first redirect, up to the first key that a dead range has."""
         if not self.redirects:
             return None
@@ -138,12 +138,12 @@ class PendingRanges(Struct, array_like=True):
 decode_pending: Final = msgpack.Decoder(PendingRanges).decode
 
 
-def _overlap(ranges: list[KeyRange], low: bytes, high: bytes) -> slice:
+def _overlap(ranges: list[FileRange], low: bytes, high: bytes) -> slice:
     """Return the positions of the ranges that have a key with `low <= key < high`."""
     return slice(bisect_right(ranges, low, key=_HIGH), bisect_left(ranges, high, key=_LOW))
 
 
-def _cut(ranges: list[KeyRange], low: bytes, high: bytes) -> int:
+def _cut(ranges: list[FileRange], low: bytes, high: bytes) -> int:
     """Remove the keys with `low <= key < high` from `ranges`. Return the position of the gap."""
     positions = _overlap(ranges, low, high)
     before = [each._replace(high=low) for each in ranges[positions] if each.low < low]
