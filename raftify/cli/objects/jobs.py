@@ -46,6 +46,7 @@ from raftify.objects.store.jobs import (
     PauseCause,
     Pauses,
     Period,
+    Sweep,
     decode_job,
 )
 from raftify.objects.store.pages import PageRequest, RecordPage
@@ -125,10 +126,6 @@ def _described(job: JobRecord, pauses: Pauses, *, can_run: bool = True) -> dict[
     state = "waiting" if job.state is JobState.DELAYED else job.state.name.lower()
     if job.state is JobState.RUNNING and not can_run:
         state = "started"
-    arguments, effect_arguments = (
-        show_value(bytes(split_call(call)[1])) if call else None
-        for call in (job.call, job.effect_call)
-    )
     return {
         "name": job.name,
         "state": state,
@@ -140,10 +137,24 @@ def _described(job: JobRecord, pauses: Pauses, *, can_run: bool = True) -> dict[
         "error": job.error or None,
         "key": job.key,
         "effect": job.effect or None,
-        "effect_arguments": effect_arguments,
+        "effect_arguments": _arguments(job.effect_call),
         "command": job.command or None,
-        "arguments": arguments,
+        "arguments": _arguments(job.call),
+        "for_each": job.sweep and _described_sweep(job.sweep),
     }
+
+
+def _described_sweep(sweep: Sweep) -> dict[str, Any]:
+    return {
+        "table": sweep.table,
+        "visited": sweep.visited,
+        "then": sweep.then or None,
+        "then_arguments": _arguments(sweep.then_call),
+    }
+
+
+def _arguments(call: bytes) -> object:
+    return show_value(bytes(split_call(call)[1])) if call else None
 
 
 def _described_period(command: str, period: Period, pauses: Pauses) -> dict[str, Any]:
@@ -167,9 +178,12 @@ def _print_job(job: dict[str, Any], *, raw: bool) -> None:
         print_json(job)
         return
     print(printable(f"{job['state']:8} {shlex.quote(job['name'])}"))
+    sweep = job["for_each"]
     for label, value in (
         ("effect", _call(job["effect"], job["effect_arguments"])),
         ("then" if job["effect"] else "command", _call(job["command"], job["arguments"])),
+        ("for_each", sweep and f"{sweep['table']} (visited: {sweep['visited']:,})"),
+        ("then", sweep and _call(sweep["then"], sweep["then_arguments"])),
         ("paused", _CAUSES.get(job["paused"])),
         *((label, job[label]) for label in ("every", "time", "failed", "attempts", "error")),
     ):

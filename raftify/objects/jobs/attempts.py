@@ -61,8 +61,7 @@ from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import Changes, Reader
 
 #: The maximum number of failures of a timer, and of an effect without `attempts`. Their delays add
-#: up to more than eight minutes, so a job survives a rolling release during which the leader lacks
-#: its code.
+#: up to more than eight minutes, so a job survives a short outage of another system.
 MAX_FAILURES: Final = 10
 #: A job also becomes a dead letter after this number of attempts that did not end, for example by
 #: a crash or the time limit. The limit is low, because each such attempt stops all commands.
@@ -88,8 +87,7 @@ _MAX_PAUSE: Final = 6 * 3600.0
 def limits_of(effect: str) -> EffectLimits:
     """Return the limits of an effect.
 
-    An effect that this release lacks has the default limits. Its attempts fail, until a leader has
-    the effect.
+    An effect that this release lacks has the default limits. Its jobs are held.
     """
     return EFFECTS[effect]._limits if effect in EFFECTS else EffectLimits()
 
@@ -198,7 +196,7 @@ class Attempts:
         """Return a job to the queue for its `time`, for example after a step back of the clock."""
         self.change(job, state=JobState.WAITING, **values)
         if job.delay_end is not None:
-            # A sweep has skipped this job during its attempt, so the next claim needs another one.
+            # A correction of the delays has skipped this running job, so another one must follow.
             self.jobs.note_delay(job.time - job.delay_end)
 
     def release(self, job: JobRecord) -> None:
@@ -222,6 +220,18 @@ class Attempts:
             self.give_up(job, error, is_unfinished=is_unfinished, place=place)
         else:
             self.delay(job, with_place(error, place))
+
+    def fail_timer(self, job: JobRecord, error: str) -> None:
+        """End an attempt of a timer whose command has failed."""
+        if self.is_clock_unset:
+            # The clock can be the cause, so the timer is repeated until the clock is set.
+            self.delay(job, short_line(error))
+        else:
+            self.fail(job, error)
+
+    def wait_for_space(self, job: JobRecord) -> None:
+        """End an attempt of a timer whose changes exceed the quota. It is no failure."""
+        self.delay(job, f"`{job.command}` would exceed the storage quota")
 
     def delay(self, job: JobRecord, error: str) -> None:
         retry_at = self.retry_at(job.attempts)

@@ -10,9 +10,13 @@ trial, and between any two trials, but they cannot starve the trials.
 
 A delay ends at a `time` on the wall clock, so that an outage counts. But a delay of 20 s that began
 on a clock ten years ahead would last ten years. So the job also stores its end in elapsed time.
-After a step back of more than `MAX_SKEW`, the claims *sweep* the jobs, a limited number at a time.
+After a step back of more than `MAX_SKEW`, the claims scan the jobs, a limited number at a time.
 Each delay that the step has prolonged loses its `time`, and waits for its end in elapsed time. A
 new `time` would be early if the step back was the error. A job for a `datetime` does not change.
+
+A due job that this release cannot run is *held* (`releases.py`), and uses no attempt. Another
+release leads only in another term. So the claims check a held job once in each later term. If its
+function is missing, they do not read it at all.
 
 Invariants:
 
@@ -28,16 +32,20 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from itertools import islice
 from typing import Final
 
 from msgspec import Struct, msgpack, structs
 
 from raftify.concurrency.wall_clock import FIRST_SET_TIME, MAX_SKEW
+from raftify.errors.text import short_line
 from raftify.objects.jobs.attempts import MAX_UNFINISHED, Attempts, has_used_attempts, limits_of
 from raftify.objects.jobs.backoff import end_old_backoffs
 from raftify.objects.jobs.idempotency import expire_keys
+from raftify.objects.jobs.releases import describe_missing
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
+from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.state.jobs.periods import Cron, next_time, period_start
 from raftify.objects.store.jobs import (
     PERIODIC_PREFIX,
@@ -60,8 +68,10 @@ _CLAIM_JOBS: Final = 64
 #: A `Claim` takes no further job after its jobs have exceeded these bytes, because it writes each
 #: job to the log again.
 _CLAIM_BYTES: Final = 256 << 10
-#: One `Claim` reads at most this number of jobs for a sweep.
-_SWEEP_JOBS: Final = 500
+#: A separate limit for the jobs that it holds, so that these do not displace the other jobs.
+_HELD_BYTES: Final = 128 << 10
+#: One `Claim` reads at most this number of jobs to correct their delays.
+_CORRECTED_JOBS: Final = 500
 #: About the bytes of a job's records without its calls.
 _JOB_BYTES: Final = 512
 _LOST: Final = "its leader crashed, was blocked or became unreachable during the attempt"
@@ -85,6 +95,7 @@ class Claim(Struct, array_like=True, tag=True):
         prefers_trial: the trial of a backoff goes before the other timers that are due.
         has_threads: this leader runs the jobs in its own process, so they can stop it.
         lacks_spare_voter: a voter is missing, and no majority would remain without this leader.
+        effects: the names of the effects that the member has imported.
     """
 
     busy: dict[str, int] = {}
@@ -94,6 +105,7 @@ class Claim(Struct, array_like=True, tag=True):
     prefers_trial: bool = False
     has_threads: bool = False
     lacks_spare_voter: bool = False
+    effects: set[str] = set()
 
 
 class Claimed(Struct, array_like=True):
@@ -125,6 +137,14 @@ def _is_prolonged(job: JobRecord, offset: float) -> bool:
     return job.delay_end is not None and job.time - job.delay_end > offset + MAX_SKEW
 
 
+def _size_of(job: JobRecord) -> int:
+    """Return about the bytes that a change of `job` needs in the log."""
+    size = len(job.call) + len(job.effect_call) + _JOB_BYTES
+    if job.sweep is not None:
+        size += len(job.sweep.then_call) + len(job.sweep.low) + len(job.sweep.high)
+    return size
+
+
 class Claimer:
     """Computes the changes of one `Claim`, and collects them in `attempts`."""
 
@@ -137,6 +157,8 @@ class Claimer:
         self._context = context
         self._origin = context._origin
         self._claimed_bytes = 0
+        self._held_bytes = 0
+        self._effects: set[str] = set()
         #: The highest number of unfinished attempts among the jobs that run.
         self._running_unfinished = 0
         self._lacks_spare_voter = False
@@ -154,6 +176,7 @@ class Claimer:
         pauses = self._jobs.pauses()
         if pauses.of_all is not None:
             return claimed
+        self._effects = step.effects
         self._attempts.term = step.term
         self._attempts.has_threads = step.has_threads
         self._lacks_spare_voter = step.lacks_spare_voter
@@ -162,7 +185,7 @@ class Claimer:
         if self._attempts.is_clock_unset:
             claimed.next_time = FIRST_SET_TIME
         else:
-            self._sweep_delays(claimed)
+            self._correct_delays(claimed)
             self._start_periods(claimed)
         self._attempts.flush()
         self._claim_timers(step, pauses, claimed)
@@ -173,10 +196,19 @@ class Claimer:
             # wakes the scheduler.
             if free > 0 and pauses.cause_for(queues) is None:
                 self._claim_jobs([queues], min(free, _CLAIM_JOBS), step.running, claimed)
+        # These jobs come last and separately, because many of them would delay the other timers.
+        commands = map(Queues, self._jobs.commands())
+        missing = [queues for queues in commands if not self._has_function(queues)]
+        self._claim_jobs(missing, _CLAIM_JOBS, step.running, claimed)
         return claimed
 
-    def _sweep_delays(self, claimed: Claimed) -> None:
-        """Begin a sweep if the clock has gone back, and correct the next delays."""
+    def _has_function(self, queues: Queues) -> bool:
+        if queues.is_effect:
+            return queues.function in EFFECTS or queues.function in self._effects
+        return queues.function in self._definition.commands
+
+    def _correct_delays(self, claimed: Claimed) -> None:
+        """Begin a scan if the clock has gone back, and correct the next delays."""
         if (clock := self._jobs.delay_clock()) is None:
             return
         if clock.offset > self._now - self._elapsed + MAX_SKEW:
@@ -185,7 +217,7 @@ class Claimer:
             return
         position = None
         for count, (place, data) in enumerate(self._jobs.listed(clock.position)):
-            if count == _SWEEP_JOBS or self._claimed_bytes > _CLAIM_BYTES // 2:
+            if count == _CORRECTED_JOBS or self._claimed_bytes > _CLAIM_BYTES // 2:
                 position = place
                 claimed.next_time = 0.0
                 break
@@ -247,7 +279,7 @@ class Claimer:
         """Begin the attempts of timers that are not paused, or that of one trial."""
         if step.prefers_trial and self._claim_trial(step, pauses, claimed):
             return
-        commands = map(Queues, self._jobs.commands())
+        commands = filter(self._has_function, map(Queues, self._jobs.commands()))
         unpaused = [queues for queues in commands if pauses.cause_for(queues) is None]
         self._claim_jobs(unpaused, _CLAIM_JOBS, step.running, claimed)
         if claimed.jobs:
@@ -259,12 +291,13 @@ class Claimer:
     def _claim_trial(self, step: Claim, pauses: Pauses, claimed: Claimed) -> bool:
         """Begin one timer of the command whose pause has ended first. Return False without one."""
         for command, backoff in sorted(pauses.backoffs.items(), key=lambda item: item[1].until):
-            if pauses.cause_for(Queues(command)) is not PauseCause.FAILURE:
+            queues = Queues(command)
+            if pauses.cause_for(queues) is not PauseCause.FAILURE or not self._has_function(queues):
                 continue
             if backoff.until > self._elapsed:
                 claimed.next_elapsed = min(claimed.next_elapsed, backoff.until)
                 break
-            self._claim_jobs([Queues(command)], 1, step.running, claimed)
+            self._claim_jobs([queues], 1, step.running, claimed)
             if claimed.jobs:
                 backoff.trial = claimed.jobs[0].key
                 self._jobs.set_pauses(pauses)
@@ -283,8 +316,14 @@ class Claimer:
             if taken >= free or self._claimed_bytes > _CLAIM_BYTES or (is_suspect and taken):
                 claimed.next_time = 0.0
                 return
+            if missing := describe_missing(self._definition, job, self._effects):
+                if self._held_bytes > _HELD_BYTES:
+                    claimed.next_time = 0.0
+                    return
+                self._hold(job, missing)
+                continue
             taken += free if is_suspect else 1
-            self._claimed_bytes += len(job.call) + len(job.effect_call) + _JOB_BYTES
+            self._claimed_bytes += _size_of(job)
             if (begun := self._begin_attempt(job)) is not None:
                 claimed.jobs.append(begun)
                 self._running_unfinished = max(
@@ -293,13 +332,35 @@ class Claimer:
             else:
                 claimed.next_time = 0.0
 
+    def _hold(self, job: JobRecord, missing: str) -> None:
+        """Take a job out of its queue until a later term, or until its function is known."""
+        self._held_bytes += _size_of(job)
+        attempts = self._attempts
+        # No leader has the term 0, but a test can omit the term.
+        term = max(attempts.term, 1) if self._has_function(job.queues) else 0
+        error = short_line(f"it {missing}, so it waits for a leader with another release")
+        lost = attempts.lost_terms(job)
+        attempts.change(job, state=JobState.HELD, term=term, lost=lost, error=error)
+
+    def _held_jobs(self, queues: list[Queues], claimed: Claimed) -> Iterator[JobRecord]:
+        """Yield some jobs that were held in an earlier term. They get a quarter of a claim."""
+        held = self._jobs.held(filter(self._has_function, queues))
+        for term, name in islice(held, _CLAIM_JOBS // 4):
+            if term >= max(self._attempts.term, 1):
+                return
+            if (job := self._jobs.get(name)) is not None and not self._must_wait(job, claimed):
+                claimed.next_time = 0.0
+                yield job
+
     def _due_jobs(
         self, queues: list[Queues], running: set[str], claimed: Claimed
     ) -> Iterator[JobRecord]:
-        """Yield the due jobs: first those that wait for `retry_at`, then those with a `time`.
+        """Yield the due jobs: held ones, those that wait for `retry_at`, and those with a `time`.
 
         The time of the first job that is not due is noted in `claimed`.
         """
+        if self._jobs.count_held():
+            yield from self._held_jobs(queues, claimed)
         retries = 0
         for time, name in self._jobs.queue(queues, is_retry=True):
             if time > self._elapsed:
@@ -341,13 +402,13 @@ class Claimer:
 
     def _begin_attempt(self, job: JobRecord) -> JobRecord | None:
         """Mark a due job as RUNNING, and return it. Return None if it must not run now."""
-        # A leader that lacks the effect does not know its limit, so the job need not be RUNNING.
+        # The job need not be RUNNING, because a leader that lacks the effect can have held it.
         if job.attempts > job.failures and has_used_attempts(job):
             self._attempts.give_up(job, _INTERRUPTED, is_unfinished=False)
             return None
         lost = self._attempts.lost_terms(job)
         is_lost = job.state is JobState.RUNNING and job.term in self._attempts.counted_terms(job)
-        error = job.error
+        error = "" if job.state is JobState.HELD else job.error
         if is_lost:
             error = _STOPPED if job.term in self._jobs.stopped_terms() else _LOST
         if is_lost and self._attempts.unfinished(job) >= MAX_UNFINISHED:

@@ -163,6 +163,7 @@ class Operator:
         for is_retry in (True, False):
             names = (name for _, name in self._jobs.queue(queues, is_retry=is_retry))
             yield from filter(None, map(self._jobs.get, names))
+        yield from filter(None, (self._jobs.get(name) for _, name in self._jobs.held(queues)))
         yield from filter(None, map(self._jobs.get, self._jobs.dead_letters(position)))
 
     def _change_pause(self, step: Operate) -> None:

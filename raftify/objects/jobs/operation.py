@@ -18,7 +18,8 @@ It also reports these problems:
 - Timers of a command are paused, because one has hung or crashed (`backoff.py`).
 - There are dead letters.
 - There are late jobs. This problem is not reported while all jobs are paused.
-- Jobs need a command or an effect that the release of this member lacks.
+- Jobs need a command or an effect that the release of this member lacks. The leader also counts
+  the held jobs, which can lack a table or a parameter instead (`releases.py`).
 
 Each member reports the last one, so that the operator learns it before this member becomes leader.
 Only the leader reports the others, because they concern the whole cluster.
@@ -105,8 +106,8 @@ _LATE: Final = (
     "the load of the leader, slow timers, and the `concurrency` of the effects"
 )
 _MISSING: Final = (
-    "this release lacks {}. These jobs fail while this member leads: keep the code until they have "
-    "run"
+    "this release lacks {}. These jobs wait while this member leads: install a release with their "
+    "code, or drop them. See `raftify-cli jobs list ADDR`"
 )
 
 
@@ -230,13 +231,15 @@ def _summarize(definition: Definition, now: tuple[float, float] | None, view: Re
         )
         for name, count in used.items()
         if name not in known
-    ]
+    ][:5]
+    if now and (held := jobs.count_held()):
+        missing.append(f"code for jobs that are due (held: {held:,})")
     pauses = jobs.pauses()
     # Each restore pauses the jobs. If the program has none, the operator need not resume them.
     if pauses.of_all is PauseCause.RESTORE and not (waiting or definition.periods):
         pauses.of_all = None
     late = _count_late(jobs, pauses, *now) if now else Counter()
-    return _Summary(waiting, dead, late, pauses, ", ".join(missing[:5]))
+    return _Summary(waiting, dead, late, pauses, ", ".join(missing))
 
 
 def _count_late(jobs: Jobs, pauses: Pauses, time: float, elapsed: float) -> Counter[str]:

@@ -116,5 +116,7 @@ def answer_page_query(reader: Reader, data: bytes, *, is_administrator: bool = F
 
 
 def _without_arguments(data: bytes) -> bytes:
-    """Return an encoded `JobRecord` without its calls and its error."""
-    return msgpack.encode(structs.replace(decode_job(data), call=b"", effect_call=b"", error=""))
+    """Return an encoded `JobRecord` without its calls, its error and the keys of its sweep."""
+    job = decode_job(data)
+    sweep = job.sweep and structs.replace(job.sweep, low=b"", high=b"", then_call=b"")
+    return msgpack.encode(structs.replace(job, call=b"", effect_call=b"", error="", sweep=sweep))

@@ -26,18 +26,17 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct
 
-from raftify.errors import MalformedMessage, UnsupportedCommand, UpgradeRefused
+from raftify.errors import MalformedMessage, UpgradeRefused
 from raftify.errors.arguments import short_repr
+from raftify.objects.jobs.releases import describe_missing
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
-from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES
-from raftify.objects.store.jobs import PERIODIC_PREFIX, RECORDS, JobRecord, JobState, decode_job
+from raftify.objects.store.jobs import PERIODIC_PREFIX, RECORDS, JobState, decode_job
 from raftify.objects.store.records import COUNT, Changes, Reader, after_prefix
 from raftify.objects.values.codec import unpack
 from raftify.objects.values.comparison import Member
 from raftify.objects.values.forms.basic import TypeLayout, pack
-from raftify.objects.values.methods import split_call
 from raftify.objects.values.plain import objects_in
 from raftify.objects.values.shape import Field
 
@@ -286,23 +285,17 @@ class CheckJobs(Pass):
     def run(self, work: StepWork) -> None:
         for _, data in work.scan(self.source):
             job = decode_job(data)
+            # A retry of a dead letter would continue at a key of the old table, too.
+            if job.sweep is not None and job.sweep.table in self._converted:
+                raise self.refusal(
+                    f"the job {short_repr(job.name)} is a `for_each` on `{job.sweep.table}`, which "
+                    "this release converts. Let the job end first, or drop it"
+                )
             # The new release replaces the periodic jobs, and a dead letter waits for an operator.
             if job.state is JobState.DEAD or job.name.startswith(PERIODIC_PREFIX):
                 continue
-            if problem := self._problem(job):
+            if missing := describe_missing(self._definition, job):
                 raise self.refusal(
-                    f"the waiting job {short_repr(job.name)} {problem}, or let the job end first"
+                    f"the waiting job {short_repr(job.name)} {missing}. Keep that code, or "
+                    "let the job end first"
                 )
-
-    def _problem(self, job: JobRecord) -> str:
-        if job.effect and job.effect not in EFFECTS:
-            return f"needs the effect `{job.effect}`. Keep that effect"
-        command = self._definition.commands.get(job.command)
-        if job.command and command is None:
-            return f"needs the command `{job.command}`. Keep that command"
-        try:
-            if command is not None and not job.effect:
-                command.decode_arguments(split_call(job.call)[1], is_job=True)
-        except UnsupportedCommand:
-            return f"has arguments that `{job.command}` does not accept. Keep its parameters"
-        return ""

@@ -26,7 +26,8 @@ Invariants:
   restart, a recovery, or a snapshot that skips revisions.
 - A watch gets each selected change once and in order, or ChangesLost. It never skips one. It ends
   when the member stops.
-- A watch sees only applied changes, and no record of the framework.
+- A watch sees only applied changes, and no record of the framework. The history omits these
+  records, because those of jobs and indexes would displace the changes that a watch needs.
 - `apply` never waits for a watch to read.
 """
 
@@ -81,6 +82,9 @@ _RECORD_SECONDS: Final = 1e-6
 _PROGRESS_SECONDS: Final = 0.5
 #: Seconds until a watch that is ahead of this member repeats a failed request for the read index.
 _RETRY_INTERVAL: Final = 0.1
+
+#: The lowest key that is not a record of the framework.
+_FIRST_FIELD: Final = after_prefix(FRAMEWORK)
 
 _decode_transactions: Final = msgpack.Decoder(list[LoggedTransaction]).decode
 
@@ -159,9 +163,9 @@ class ChangeHistory:
             if entry is None or has_other_uid or previous.recoveries != head.recoveries:
                 # A snapshot or a recovery has skipped revisions, so the history begins again.
                 self._entries, self._bytes, self._start = [], 0, head.revision
-            elif entry.transactions:
-                has_ranges = any(each.changes.ranges for each in entry.transactions)
-                self._add(_Recent(head.revision, msgpack.encode(entry.transactions), has_ranges))
+            elif visible := [*filter(None, map(_without_framework, entry.transactions))]:
+                has_ranges = any(each.changes.ranges for each in visible)
+                self._add(_Recent(head.revision, msgpack.encode(visible), has_ranges))
             self._head = head
             changed, self._changed = self._changed, None
         if changed is not None:
@@ -315,8 +319,18 @@ def _common_prefix(low: bytes, high: bytes) -> bytes:
 def _select(transaction: LoggedTransaction, request: WatchRequest) -> LoggedTransaction | None:
     """Return the part of `transaction` that `request` selects, or None."""
     # Never show the records of the framework, because they contain the results of other callers.
-    low = max(request.low, after_prefix(FRAMEWORK))
-    high = request.high
+    return _within(transaction, max(request.low, _FIRST_FIELD), request.high)
+
+
+def _without_framework(transaction: LoggedTransaction) -> LoggedTransaction | None:
+    changes = transaction.changes
+    if not changes.ranges and min(changes.records, default=b"") >= _FIRST_FIELD:
+        return transaction  # the usual case needs no copy
+    return _within(transaction, _FIRST_FIELD, END)
+
+
+def _within(transaction: LoggedTransaction, low: bytes, high: bytes) -> LoggedTransaction | None:
+    """Return the changes of the keys with `low <= key < high`, or None without such a change."""
     changes = transaction.changes
     records = {key: value for key, value in changes.records.items() if low <= key < high}
     ranges = [(start, stop) for start, stop in changes.ranges if start < high and low < stop]

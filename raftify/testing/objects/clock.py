@@ -145,6 +145,8 @@ class Clock:
                 for job in claimed.jobs:
                     wait, label = 0, driver.label(job)
                     yield TimerRun(label, driver.run_timer(job))
+                # A sweep ends by itself, so only its first step counts.
+                claims -= any(job.sweep and job.sweep.visited for job in claimed.jobs)
             step = timedelta(seconds=max(wait, 0))
             if step and not max_stops:
                 return

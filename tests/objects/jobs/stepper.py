@@ -44,6 +44,8 @@ class Stepper:
         self.kind, self.now, self.elapsed = kind, now, 0.0
         self.available_bytes = math.inf
         self.term = 1
+        #: Measures the duration of the step of a sweep.
+        self.clock: Callable[[], float] = lambda: 0.0
         self.records = MemoryRecords()
         self._revision, self._latest = 0, now
 
@@ -88,7 +90,12 @@ class Stepper:
 
     def step(self, step: JobStep, failure: str = "") -> bytes:
         arguments = definition_of(self.kind), self.records.reader(), self.context()
-        return self._store(StepTransaction(*arguments, self.available_bytes).run(step, failure))
+        transaction = StepTransaction(*arguments, self.available_bytes, self.clock)
+        outcome = transaction.run(step, failure)
+        for visit in transaction.visits:
+            self._store(visit)
+            self._revision += 1
+        return self._store(outcome)
 
     def claim(self) -> Claimed:
         return decode_claimed(self.step(Claim(term=self.term)))

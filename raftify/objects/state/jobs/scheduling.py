@@ -4,8 +4,9 @@ A job is a timer, which runs a command later, or the call of an effect. It must 
 command that has scheduled it is committed. So `context().schedule` starts nothing. It checks and
 encodes the call, which may have 256 KiB, turns a delay into a time of the leader's wall clock, and
 adds a `JobRecord` to the `JobChanges` of the transaction. `named` gives this pending job a name,
-and `then` adds a command for the result of an effect. At the end of the command, `finish` turns the
-pending jobs into changes of records (`store/jobs.py`), and the leader later runs them (`jobs/`).
+and `then` adds a command for the result of an effect. `for_each` adds a timer with a range of keys.
+At the end of the command, `finish` turns the pending jobs into changes of records
+(`store/jobs.py`), and the leader later runs them (`jobs/`).
 
 Each job has a key and a name. The key is a UUID that is computed from the cluster uid, the revision
 and the job's number in its command. The name is the key, unless the program chooses one. For
@@ -27,7 +28,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from hashlib import blake2b
 from typing import (
@@ -41,6 +42,7 @@ from typing import (
     Protocol,
     Self,
     TypeVar,
+    runtime_checkable,
 )
 from uuid import UUID
 
@@ -56,18 +58,33 @@ from raftify.objects.store.jobs import (
     JobRecord,
     Jobs,
     JobState,
+    Sweep,
 )
+from raftify.objects.store.records import after_prefix
 from raftify.objects.tracing.spans import with_current_span
 from raftify.objects.values.methods import Method
+from raftify.objects.values.shape import Field
 
 P = ParamSpec("P")
 R = TypeVar("R")
+_Key_co = TypeVar("_Key_co", covariant=True)
 
 
 class _State(Protocol):
     """Stands for `State` in type hints. An import of that class would be a cycle."""
 
     _raftify_version: ClassVar[int]
+
+
+@runtime_checkable
+class AnyTable(Protocol[_Key_co]):
+    """Stands for `Table` in type hints, for the same reason."""
+
+    _field: Field
+
+    def __iter__(self) -> Iterator[_Key_co]: ...
+
+    def _walk(self, low: bytes, high: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]: ...
 
 
 #: The `self` of a command. With `Any`, a type checker would accept an effect whose first argument
@@ -129,6 +146,15 @@ def _encode(
         return encode(args, kwargs)
     except ConfigError as error:
         raise mistake(str(error)) from None
+
+
+def _check_key_type(method: Method, call: bytes, table: Field, stored_key: bytes) -> None:
+    """Fail unless `method` accepts a key of `table`. Otherwise only a dead letter would show it."""
+    assert table.key is not None
+    try:
+        method.with_first(call, table.key.unpack(stored_key, len(table.prefix)))
+    except ConfigError as error:
+        raise mistake(f"`for_each` passes the keys of `{table.name}`: {error}") from None
 
 
 def check_job_name(name: object) -> str:
@@ -212,6 +238,33 @@ class ScheduledEffect(Scheduled, Generic[R]):
         return self
 
 
+class ScheduledSweep(Scheduled):
+    """Like `Scheduled`, for `context().for_each`."""
+
+    def then(
+        self,
+        command: Callable[Concatenate[AnyState, P], object],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> Self:
+        """Run `command` once after the last record, like a timer. The table can be empty.
+
+        Raises:
+            CommandFailed: the command does not accept these arguments, or the job has one already.
+            ConfigError: the arguments are too large.
+        """
+        sweep = self._job.sweep
+        assert sweep is not None
+        if sweep.then:
+            raise mistake("`for_each` has only one `then`: schedule more jobs in its command")
+        method = self._owner.command_of(command)
+        call = check_call_size(_encode(method.encode_call, args, kwargs), method.label)
+        sweep = structs.replace(sweep, then=method.name, then_call=with_current_span(call))
+        self._change(sweep=sweep)
+        return self
+
+
 class JobChanges:
     """The jobs that one transaction has scheduled or cancelled so far.
 
@@ -272,6 +325,35 @@ class JobChanges:
             return Scheduled(self, structs.replace(job, command=method.name, call=call))
         job = structs.replace(job, effect=method.name, effect_call=call)
         return ScheduledEffect[Any](self, job)
+
+    def for_each(
+        self, table: object, command: object, args: Sequence[object], kwargs: Mapping[str, object]
+    ) -> ScheduledSweep:
+        """Add a timer that visits the keys of `table`; see `Context.for_each`."""
+        if not isinstance(table, AnyTable):
+            raise mistake(
+                "`for_each` needs a Table of this class, such as `self.orders`, not a "
+                f"{type(table).__name__}. Use a loop for other collections"
+            )
+        if isinstance(command, EffectFunction):
+            raise mistake("`for_each` needs a command: schedule the effect in that command")
+        method = self.command_of(command)
+        call = check_call_size(_encode(method.encode_without_first, args, kwargs), method.label)
+        field = table._field
+        low = field.prefix
+        high = low
+        # Without this end, a table that grows could keep the job running forever.
+        if last := next(table._walk(low, after_prefix(low), reverse=True), None):
+            high = last[0] + b"\0"
+            _check_key_type(method, call, field, last[0])
+        self._count += 1
+        job = structs.replace(
+            self._origin.new_job(self._count, None),
+            command=method.name,
+            call=with_current_span(call),
+            sweep=Sweep(field.stored_name, low, high),
+        )
+        return ScheduledSweep(self, job)
 
     def cancel(self, name: object, *, force: bool) -> bool:
         """Delete the pending or stored job with this name; see `Context.cancel`."""

@@ -1,0 +1,62 @@
+"""Checks whether a release can run a stored job.
+
+Jobs outlive releases. After a rollback, the leader can lack the command of a timer, or one of its
+parameters. An attempt would only fail, and the dead letter would need an operator. So the claim
+*holds* such a job (`claims.py`): it waits, unchanged, for a leader with another release.
+
+For example, release 2 schedules `remind(user="ann", channel="sms")`, and the site returns to
+release 1, whose `remind` has no `channel`. The job is held when it is due. It runs with both
+arguments after the next upgrade.
+
+Invariants:
+
+- The check calls no command and no effect, and changes nothing.
+- It covers all code that the job still needs. So no effect runs whose `then` cannot follow.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container
+
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.jobs.effects import EFFECTS
+from raftify.objects.store.jobs import JobRecord, Sweep
+from raftify.objects.values.shape import Field
+
+
+def table_of(definition: Definition, sweep: Sweep) -> Field | None:
+    """Return the table of a sweep, or None if this release lacks it."""
+    for field in definition.fields.values():
+        if field.stored_name == sweep.table and field.key is not None:
+            return field
+    return None
+
+
+def describe_missing(definition: Definition, job: JobRecord, effects: Container[str] = ()) -> str:
+    """Return why this release cannot run `job`, as in "needs the command `remind`", or else "".
+
+    Args:
+        effects: the effects of the member. A child process can lack one that was imported later.
+    """
+    sweep = job.sweep
+    if job.effect in EFFECTS:
+        if problem := EFFECTS[job.effect]._method.describe_stored(job.effect_call):
+            return problem
+    elif job.effect and job.effect not in effects:
+        return f"needs the effect `{job.effect}`"
+    if sweep is not None and table_of(definition, sweep) is None:
+        return f"needs the table `{sweep.table}`"
+    if sweep is not None and (problem := _describe_call(definition, sweep.then, sweep.then_call)):
+        return problem
+    has_first = sweep is None and not job.effect
+    return _describe_call(definition, job.command, job.call, has_first=has_first)
+
+
+def _describe_call(
+    definition: Definition, command: str, call: bytes, *, has_first: bool = True
+) -> str:
+    if not command:
+        return ""
+    if command not in definition.commands:
+        return f"needs the command `{command}`"
+    return definition.commands[command].describe_stored(call, has_first=has_first)
