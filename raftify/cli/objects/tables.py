@@ -34,6 +34,7 @@ from raftify.errors import (
     QueryFailed,
     RejectEntry,
     UnsupportedCommand,
+    Upgrading,
 )
 from raftify.errors.arguments import user_path
 from raftify.errors.reasons import ErrorReason
@@ -143,6 +144,17 @@ def shape_of(page: RecordPage) -> Shape:
     return Shape.decode(page.shape)
 
 
+def _complete_shape(page: RecordPage) -> Shape:
+    """Like `shape_of`. Raise Upgrading if a table lacks records, because they are being moved."""
+    shape = shape_of(page)
+    if shape.moves:
+        raise Upgrading(
+            f"the converted records of `{min(shape.moves)}` are not in place yet: repeat the "
+            "command after the upgrade. A cluster that is restored from such a backup finishes it"
+        )
+    return shape
+
+
 async def _describe_tables(arguments: argparse.Namespace) -> None:
     async with open_source(arguments) as read:
         # A request without a field selects the number of records of each table.
@@ -151,7 +163,7 @@ async def _describe_tables(arguments: argparse.Namespace) -> None:
         while page.has_more and page.records:
             page = await read(PageRequest(low=page.records[-1][0] + b"\0"))
             counts.update(page.records)
-    shape = shape_of(page)
+    shape = _complete_shape(page)
     # The counts come from the network, and `int` would raise ValueError for other bytes.
     if not all(count.isdigit() and len(count) <= 20 for count in counts.values()):
         raise MalformedMessage("cannot decode the numbers of the records")
@@ -169,14 +181,18 @@ async def _describe_tables(arguments: argparse.Namespace) -> None:
 
 async def _describe_records(arguments: argparse.Namespace) -> None:
     async with open_source(arguments) as read:
-        fields = shape_of(await read(PageRequest(limit=1))).fields
-        if (field := fields.get(arguments.table)) is None:
+        first = await read(PageRequest(limit=1))
+        fields = _complete_shape(first).fields
+        name = arguments.table
+        if (field := fields.get(name)) is None:
             raise ConfigError(f"there is no field {arguments.table!r}: use {', '.join(fields)}")
         request = _first_request(field, arguments)
         count = 0
         while True:
             limit = arguments.limit - count if arguments.limit else MAX_PAGE_RECORDS
             page = await read(replace(request, limit=min(limit, MAX_PAGE_RECORDS)))
+            if page.shape != first.shape and _complete_shape(page).fields.get(name) != field:
+                raise Upgrading(f"an upgrade has changed `{arguments.table}`: repeat the command")
             for key, value in page.records:
                 _print_record(field, key, value, raw=arguments.raw)
             count += len(page.records)
@@ -196,9 +212,7 @@ def _first_request(field: FieldLayout, arguments: argparse.Namespace) -> PageReq
     if field.key is None:
         if arguments.first or arguments.last:
             raise ConfigError(f"{arguments.table} is not a table, so it has no keys")
-        # Select only the record of the plain field. While a dict becomes a table, the records of
-        # that table already follow it with the same prefix.
-        return PageRequest(arguments.table, high=b"\0")
+        return PageRequest(arguments.table)
     low, last = (parse_key(field.key, texts or []) for texts in (arguments.first, arguments.last))
     # --to is inclusive, also for all tuples that begin with its items. The range has no upper bound
     # without --to, or if its bytes are all 0xff, because no key follows those.

@@ -6,10 +6,10 @@ the globals as they are after the import. That causes two problems.
 First, `main` can assign a setting, such as `prices.TAX = load_tax()`. The program would use the new
 value, and a command or query in a child the old one. So the member and the template each call
 `settings_of`, and the start fails if the results differ. That function reads the bytecode of the
-commands and queries, and follows it into the program's own functions, classes and modules. It
-describes each global that this code reads, as far as the code names it: for `CONFIG.tax`, only that
-attribute. For a method of the program, as in `CONFIG.gross()`, it describes the fields that the
-code names.
+commands, queries and migrations, and follows it into the program's own functions, classes and
+modules. It describes each global that this code reads, as far as the code names it: for
+`CONFIG.tax`, only that attribute. For a method of the program, as in `CONFIG.gross()`, it describes
+the fields that the code names.
 
 Ordinary modules also have globals that differ without harm, so these are not compared:
 
@@ -137,7 +137,7 @@ def seed_generators(definition: Definition, source: random.Random | None = None)
     """
     if definition.kind in _without_generators:
         return
-    generators = _Search(definition).generators()
+    generators = GlobalsSearch(definition).generators()
     if not generators:
         _without_generators.add(definition.kind)
     for generator in generators:
@@ -161,7 +161,7 @@ def _reseed(generator: Any, source: random.Random | None = None) -> None:
 
 def settings_of(definition: Definition) -> dict[str, bytes]:
     """Return a hash for each global that commands or queries read, by names like "prices.TAX"."""
-    search = _Search(definition)
+    search = GlobalsSearch(definition)
     search.run()
     settings = search.digests()
     # The settings differ if `main` changes them, and then imports the class.
@@ -238,7 +238,7 @@ def find_lost_change(
     """
     if not effects:
         return None
-    commands = _Search(definition)
+    commands = GlobalsSearch(definition)
     commands.run()
     searches = {name: _EffectSearch(definition, each) for name, each in commands._effects.items()}
     for search in searches.values():
@@ -266,12 +266,12 @@ def _has_name(code: CodeType, names: set[str]) -> bool:
 
 
 def _is_container(value: object) -> bool:
-    return _is_a(value, (dict, _Receiver, *_COLLECTIONS)) or _is_record(value)
+    return _is_a(value, (dict, Receiver, *_COLLECTIONS)) or _is_record(value)
 
 
 def names_in_commands(definition: Definition) -> set[str]:
     """Return the names in the code that the commands can reach, also those that it imports."""
-    search = _Search(definition)
+    search = GlobalsSearch(definition)
     search.run()
     functions = [value for value in search._seen.values() if _is_a(value, FunctionType)]
     codes: list[CodeType] = [cast("FunctionType", function).__code__ for function in functions]
@@ -295,7 +295,7 @@ class _Use:
 
 
 @dataclass(slots=True)
-class _Receiver:
+class Receiver:
     """A record of which the code calls a method or a property that the program defines."""
 
     record: object
@@ -343,7 +343,7 @@ def _assigned_in_classes(code: CodeType) -> Iterator[str]:
                 yield instruction.argval
 
 
-class _Search:
+class GlobalsSearch:
     """Finds the program's code that the commands can reach, and the values that it reads."""
 
     def __init__(self, definition: Definition) -> None:
@@ -388,6 +388,10 @@ class _Search:
             self._visit(kind)
         for method in (*definition.commands.values(), *definition.queries.values()):
             self._visit(method.function)
+        for migration in definition.migrations:
+            for function in (migration.finish, *(m.function for m in migration._raftify_methods)):
+                self._visit(function)
+            self._visit(migration)
 
     def digests(self) -> dict[str, bytes]:
         """Return the hashes of the values that the code reads and does not change."""
@@ -437,7 +441,7 @@ class _Search:
             return list(value)
         if str(type(value).__module__).startswith("numpy.random"):
             return [getattr(value, "_bit_generator", None)]
-        if _is_a(value, _Receiver):
+        if _is_a(value, Receiver):
             return [value.record]
         if not _is_a(value, type) and (_is_record(value) or self._is_own(type(value).__module__)):
             return [
@@ -514,7 +518,7 @@ class _Search:
             is_method = hasattr(type(inner), "__get__") and not _is_a(value, ModuleType)
             if is_method and _is_record(value) and self._defines(type(value), name):
                 self._visit(value)
-                return _Receiver(value)
+                return Receiver(value)
             if inner is _MISSING or is_method:
                 break
             self._visit(value if _is_a(value, type) else type(value))
@@ -552,7 +556,7 @@ class _Search:
             return list(value.items())
         if _is_a(value, _COLLECTIONS):
             return list(value)
-        if _is_a(value, _Receiver):
+        if _is_a(value, Receiver):
             return [
                 field for field in self._fields_of(value.record) if field[0] in self._attributes
             ]
@@ -600,7 +604,7 @@ class _Search:
         return named.__qualname__ if self._is_own(named.__module__) else "an object"
 
 
-class _EffectSearch(_Search):
+class _EffectSearch(GlobalsSearch):
     """Finds the code and the values of one effect, or of the `child_setup`.
 
     Unlike a command, an effect often uses a client that the program creates in `main` or in a

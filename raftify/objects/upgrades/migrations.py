@@ -36,12 +36,16 @@ from raftify.objects.state.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.tables.table import Table
 from raftify.objects.state.transaction import StateTransaction
 from raftify.objects.store.records import Changes
+from raftify.objects.upgrades.outside_state import OutsideState
 from raftify.objects.upgrades.passes import Pass, StepWork
 from raftify.objects.values.forms.basic import pack
 from raftify.objects.values.methods import Method
 
 #: `_Transaction.key` while no record is being converted.
 _NO_KEY: Final = object()
+#: A step that was limited to fewer records does not search for `OutsideState`, which would take
+#: longer than its work. The first step of a pass has no such limit.
+_CHECKED_RECORDS: Final = 100
 
 
 def _step(self: Any) -> None:
@@ -114,7 +118,11 @@ class RunMigration(Pass):
 
     def _run_step(self, work: StepWork) -> _Transaction:
         """Run the step with as many records as its transaction allows, and return that one."""
-        if most := work.position.most:
+        most = work.position.most
+        outside = (
+            None if 0 < most < _CHECKED_RECORDS else OutsideState(self._definition, self.function)
+        )
+        if most:
             # Later records can be smaller. The growth is slow, because each failure wastes a step.
             work.position = structs.replace(work.position, most=most + most // 8 + 1)
         while True:
@@ -129,8 +137,14 @@ class RunMigration(Pass):
                     raise self._failure(transaction, error) from error
                 work.position = structs.replace(work.position, most=work.count // 2)
             else:
-                work.changes = outcome.changes or Changes()
-                return transaction
+                break
+        if outside is not None and (name := outside.changed_name()):
+            raise self.refusal(
+                f"it changes {name}, but a step can run again, or continue in another process. "
+                "Keep that value in a field of the migration. For a cache, use `functools.cache`"
+            )
+        work.changes = outcome.changes or Changes()
+        return transaction
 
     def _failure(self, transaction: _Transaction, error: BaseException) -> UpgradeRefused:
         """Log the exception of a step, and return its refusal."""

@@ -35,7 +35,7 @@ from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES
 from raftify.objects.store.jobs import PERIODIC_PREFIX, RECORDS, JobState, decode_job
 from raftify.objects.store.records import COUNT, Changes, Reader, after_prefix
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.comparison import Member
+from raftify.objects.values.comparison import ClassField
 from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.plain import objects_in
 from raftify.objects.values.shape import Field
@@ -44,7 +44,7 @@ from raftify.objects.values.shape import Field
 RECORD_BYTES: Final = 8
 
 
-class Limits(NamedTuple):
+class StepLimits(NamedTuple):
     """A step begins no further record after these. They are large, because no command can run.
 
     Attributes:
@@ -88,7 +88,7 @@ class StepWork:
         view: Reader,
         context: Context,
         position: Position,
-        limits: Limits,
+        limits: StepLimits,
         clock: Callable[[], float],
     ) -> None:
         self.view = view
@@ -186,8 +186,8 @@ class CopyField(Pass):
         source: bytes,
         target: bytes,
         layouts: list[TypeLayout],
-        fills: Collection[Member],
-        drops: Collection[Member],
+        fills: Collection[ClassField],
+        drops: Collection[ClassField],
     ) -> None:
         super().__init__(f"the copy of `{name}`", source)
         self._target = target
@@ -232,7 +232,9 @@ class CheckRollback(Pass):
             cannot keep their values, because an item has no stable place.
     """
 
-    def __init__(self, field: Field, layouts: list[TypeLayout], loose: dict[Member, str]) -> None:
+    def __init__(
+        self, field: Field, layouts: list[TypeLayout], loose: dict[ClassField, str]
+    ) -> None:
         super().__init__(f"the check of `{field.stored_name}`", field.prefix)
         self._field = field
         self._layouts = layouts

@@ -10,8 +10,9 @@ method that fills a staged copy of `prices`. Its `moves` say that the switch del
 and that the copy then becomes `prices`.
 
 Within one version, the class is *newer* if it has all stored fields and types. It is *older* if the
-stored ones include all of its own. The stored layouts then stay, and mark the fields that it lacks
-as `kept`. Each other class is refused, so a rename without `StoredAs` cannot pass as a rollback.
+stored ones include all of its own. The stored layouts then stay, so its writes can keep the fields
+that it lacks (`state/tables/kept.py`). Each other class is refused, so a rename without `StoredAs`
+cannot pass as a rollback.
 
 Invariants:
 
@@ -38,7 +39,7 @@ from raftify.objects.upgrades.migrations import RunEach, RunMigration
 from raftify.objects.upgrades.passes import CheckJobs, CheckRollback, CopyField, Pass, StoreDefault
 from raftify.objects.upgrades.staging import is_staged, staged_prefix
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.comparison import Member, compare_field, obstacles
+from raftify.objects.values.comparison import ClassField, compare_field, obstacles
 from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.plain import objects_in
@@ -107,8 +108,6 @@ class Plan:
         if problem := own.other_class(self.stored) or self._other_version():
             self.problems.append(problem)
             return
-        for layout in (layout for field in self.fields.values() for layout in field.value):
-            layout.kept = []  # it describes the release that was active
         if self.stored.version < own.version:
             self.passes.append(CheckJobs(self._definition, self.moves))
         for migration in self._definition.migrations:
@@ -164,7 +163,7 @@ class Plan:
             elif members := self._members_at(name, paths):
                 self._copy(name, drops=members)
 
-    def _members_at(self, name: str, paths: Collection[str]) -> set[Member]:
+    def _members_at(self, name: str, paths: Collection[str]) -> set[ClassField]:
         """Return the members of the field `name` that `paths` select.
 
         A class can be at several paths, and several classes of a union can be at one path. A path
@@ -242,10 +241,9 @@ class Plan:
                 self.blocked[name] = "has parts that the older release of this member lacks"
         if found.fills:
             self._copy(name, fills=found.fills)
-        for position, layout in enumerate(layouts):
-            layout.kept = sorted(part for at, part in found.gone if at == position)
-            # The records that the older release creates will lack these fields.
-            layout.added = sorted({*layout.added, *layout.kept})
+        # The records that the older release creates will lack the fields that it does not have.
+        for position, part in found.gone:
+            layouts[position].added = sorted({*layouts[position].added, part})
 
     # -- layouts and prefixes ---------------------------------------------------------------
 
@@ -258,7 +256,7 @@ class Plan:
         self.fields[name] = found.new
 
     def _copy(
-        self, name: str, *, fills: Collection[Member] = (), drops: Collection[Member] = ()
+        self, name: str, *, fills: Collection[ClassField] = (), drops: Collection[ClassField] = ()
     ) -> None:
         """Add a pass that copies a field to a new staged prefix; see `CopyField`."""
         source = self.prefix_of(name)
@@ -291,7 +289,7 @@ class Plan:
             self._staged.remove(prefix)
 
 
-def _remove_members(layouts: list[TypeLayout], members: Collection[Member]) -> None:
+def _remove_members(layouts: list[TypeLayout], members: Collection[ClassField]) -> None:
     """Remove `members` from their classes, and from the objects in the defaults.
 
     A later pass can write a default into the records, when the name has returned with another type.
@@ -310,7 +308,7 @@ def _remove_members(layouts: list[TypeLayout], members: Collection[Member]) -> N
 
 def _paths(
     layouts: list[TypeLayout], position: int, path: str, outer: set[int]
-) -> Iterator[tuple[str, Member]]:
+) -> Iterator[tuple[str, ClassField]]:
     """Yield the path of each field of each class. A path does not name containers and unions.
 
     Args:

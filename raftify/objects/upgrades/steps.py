@@ -34,16 +34,16 @@ from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import COUNT, PROGRESS, SHAPE, Changes, Reader
-from raftify.objects.upgrades.passes import RECORD_BYTES, Limits, Pass, Position, StepWork
+from raftify.objects.upgrades.passes import RECORD_BYTES, Pass, Position, StepLimits, StepWork
 from raftify.objects.upgrades.plan import Plan
 from raftify.objects.upgrades.staging import ranges_of
 from raftify.objects.upgrades.switch import discard, move, switch
 
 #: The limits of an `Upgrade` that gets no others.
-LIMITS: Final = Limits()
+LIMITS: Final = StepLimits()
 
 
-class Progress(Struct, array_like=True):
+class PassProgress(Struct, array_like=True):
     """The stored progress of the passes.
 
     Attributes:
@@ -90,7 +90,7 @@ class Upgrade:
         self,
         definition: Definition,
         clock: Callable[[], float] = time.monotonic,
-        limits: Limits | None = None,
+        limits: StepLimits | None = None,
     ) -> None:
         self._definition = definition
         self._clock = clock
@@ -118,9 +118,9 @@ class Upgrade:
             raise UpgradeRefused("; ".join(plan.problems))
         if plan.is_done:
             return None
-        progress = Progress(plan.digest() or attempt.encode())
+        progress = PassProgress(plan.digest() or attempt.encode())
         if data := view.get(PROGRESS):
-            stored = msgpack.decode(data, type=Progress)
+            stored = msgpack.decode(data, type=PassProgress)
             if stored.owner != progress.owner:
                 return Step(discard(plan.stored), "the deletion of an unfinished upgrade")
             progress = stored
@@ -148,7 +148,7 @@ class Upgrade:
                 break
         return steps
 
-    def _run_pass(self, view: Reader, context: Context, plan: Plan, progress: Progress) -> Step:
+    def _run_pass(self, view: Reader, context: Context, plan: Plan, progress: PassProgress) -> Step:
         """Run the next step of a pass, and add the new progress to its changes."""
         current = plan.passes[progress.number]
         work = StepWork(view, context, progress.position, self._limits, self._clock)
@@ -158,10 +158,10 @@ class Upgrade:
         done = work.position.done + work.count
         if work.next_key is None:
             _free_copies(current, changes)
-            after = Progress(progress.owner, progress.number + 1)
+            after = PassProgress(progress.owner, progress.number + 1)
         else:
             position = structs.replace(work.position, key=work.next_key, done=done)
-            after = Progress(progress.owner, progress.number, position)
+            after = PassProgress(progress.owner, progress.number, position)
         changes.records[PROGRESS] = msgpack.encode(after)
         if not plan.stored.is_staging:
             changes.records[SHAPE] = structs.replace(plan.stored, is_staging=True).encode()

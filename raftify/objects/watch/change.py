@@ -175,8 +175,8 @@ class Change(Generic[S]):
     def _records_of(self, field: Field) -> list[tuple[bytes, bytes | None]]:
         """Return the changed records of a field, in key order."""
         records, prefix = self._changes.records, field.prefix
-        # The record of a plain field is the prefix itself, and those of a table are longer. When a
-        # dict becomes a table, the same transaction has both, and only one kind belongs to `field`.
+        # The record of a plain field is the prefix itself, and those of a table are longer. A
+        # migration can replace one kind by the other, and only one of them belongs to `field`.
         keys = (k for k in records if k.startswith(prefix) and (k == prefix) == (field.key is None))
         return [(key, records[key]) for key in sorted(keys)]
 

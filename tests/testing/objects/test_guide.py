@@ -16,7 +16,7 @@ from raftify.concurrency.subprocesses import subprocess_environment
 from raftify.objects.state.definition import definition_of
 from raftify.objects.values.comparison import obstacles
 from tests.support.pages import DOCS, SNIPPET
-from tests.support.sites import Site
+from tests.support.states import Site
 
 
 def snippets(name: str) -> list[str]:

@@ -131,7 +131,6 @@ class TypeLayout(Struct, omit_defaults=True):
         defaults: the encoded constant defaults of a class. Empty bytes mean an optional key of a
             typed dict.
         added: fields of a class that old records lack. Only a stored shape has them.
-        kept: fields of a class that the active release lacks. Only a stored shape has them.
     """
 
     kind: str
@@ -139,7 +138,6 @@ class TypeLayout(Struct, omit_defaults=True):
     names: list[str] = []
     defaults: dict[str, bytes] = {}
     added: list[str] = []
-    kept: list[str] = []
 
 
 class Form:
