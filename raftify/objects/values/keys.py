@@ -450,6 +450,13 @@ class KeyCodec:
         except (ValueError, OverflowError) as error:
             raise self._invalid_key(key, error) from None
 
+    def pack_private(self, key: object) -> bytes:
+        """Like `pack`, for a value of a record. The error does not contain it."""
+        try:
+            return _pack(self._part, key)
+        except (ValueError, OverflowError) as error:
+            raise TypeError(f"its key in {self.place} is invalid: {error}") from None
+
     def check_stored(self, key: object) -> None:
         """Raise TypeError if `key`, which `pack` has accepted, is valid only for a lookup."""
         if self._needs_check:

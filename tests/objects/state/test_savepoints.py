@@ -20,7 +20,7 @@ from pydantic import BaseModel, ConfigDict
 from raftify import CommandFailed, State, Table, command, context, query
 from raftify.objects.state import savepoints
 from raftify.testing import Clock
-from tests.objects.state.stores import Scripted, Store
+from tests.objects.stores import Scripted, Store
 
 
 @dataclass

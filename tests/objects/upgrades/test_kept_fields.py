@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, ConfigDict
 
 from raftify import CommandFailed, StoredAs, Table, command
-from tests.objects.state.stores import Scripted, Store
+from tests.objects.stores import Scripted, Store
 
 
 @dataclass

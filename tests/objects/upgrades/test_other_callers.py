@@ -17,7 +17,7 @@ from raftify.objects.state.transaction import run_command, run_function, run_que
 from raftify.objects.store.records import SHAPE, Changes
 from raftify.objects.values.display import show_value
 from raftify.objects.values.methods import split_call
-from tests.objects.state.stores import CONTEXT, Records
+from tests.objects.stores import CONTEXT, Records
 
 #: The function that the command `run` passes its arguments to.
 _BODY: list[Callable[..., object]] = []

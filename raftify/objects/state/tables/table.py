@@ -576,6 +576,10 @@ class Table(MutableMapping[K, V]):
             self._scope.failure = error
             raise
 
+    def _deleted_ranges(self) -> list[tuple[bytes, bytes]]:
+        """Return the ranges of stored keys that the transaction deletes."""
+        return self._ranges
+
     def _collect(self, add: Callable[[bytes, bytes | None, bytes | None], None]) -> None:
         """Pass the key, the new bytes and the old bytes of each changed record to `add`."""
         codec = self._field.codec

@@ -364,6 +364,23 @@ def plain_hint(hint: Any, place: str) -> Any:
     return options[0].hint if len(options) == 1 else hint
 
 
+def without_none(hint: Any, place: str) -> Any:
+    """Like `plain_hint`, but return `X` for `X | None`."""
+    hints = [option.hint for option in _options(hint, (), place) if option.hint is not NoneType]
+    if len(hints) > 1 and all(get_origin(each) is Literal for each in hints):
+        return Literal[tuple(hints)]
+    return hints[0] if len(hints) == 1 else hint
+
+
+def attribute_hints(hint: Any, place: str) -> dict[str, Any]:
+    """Return the hints of the stored attributes of a class. Other types have none."""
+    kind = get_origin(hint) or hint
+    has_fields = hasattr(kind, "_fields") or hasattr(kind, "__pydantic_validator__")
+    if not isinstance(kind, type) or not (has_fields or dataclasses.is_dataclass(kind)):
+        return {}
+    return {each.name: each.hint for each in _declarations(kind, get_args(hint), place)}
+
+
 def _literal(kind: type, values: list[Any], place: str) -> Form:
     """Return the form for those values of a `Literal` that have the class `kind`."""
     if issubclass(kind, Enum):
