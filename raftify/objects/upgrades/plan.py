@@ -21,7 +21,8 @@ Invariants:
 - A record that lacks a field has the default of the stored layout. Before a layout with another
   default replaces it, a pass writes the stored default into these records.
 - A lower version is always refused, and so is a version from which no migration starts.
-- The passes write only to staged prefixes, so the stored release can continue after each step.
+- The passes write only to staged prefixes and to new indexes, so the stored release can continue
+  after each step.
 """
 
 from __future__ import annotations
@@ -34,7 +35,9 @@ from hashlib import sha256
 from raftify.errors import MalformedMessage, UpgradeRefused
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.migration import Migration, SourceMethod, SourceTypes
+from raftify.objects.state.tables.index_catalog import next_catalog, prefix_of_entries
 from raftify.objects.store.records import field_prefix
+from raftify.objects.upgrades.indexes import BuildIndex
 from raftify.objects.upgrades.migrations import RunEach, RunMigration
 from raftify.objects.upgrades.passes import CheckJobs, CheckRollback, CopyField, Pass, StoreDefault
 from raftify.objects.upgrades.staging import is_staged, staged_prefix
@@ -43,7 +46,7 @@ from raftify.objects.values.comparison import ClassField, compare_field, obstacl
 from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.plain import objects_in
-from raftify.objects.values.shape import Field, Shape
+from raftify.objects.values.shape import Catalog, Field, Shape
 
 
 class Plan:
@@ -56,6 +59,8 @@ class Plan:
         fields: the layouts that the switch stores.
         moves: the staged prefix of each field that the switch replaces. Empty bytes mean that the
             field is only deleted.
+        catalog: the indexes after the switch. A rollback keeps none that the class lacks, because
+            its commands could not maintain them.
         blocked: by stored name, why a read of this class must not use a field before the switch.
     """
 
@@ -67,6 +72,7 @@ class Plan:
         self.blocked: dict[str, str] = {}
         self.stored = Shape(definition.shape.version, {}, b"")
         self.fields: dict[str, FieldLayout] = {}
+        self.catalog = Catalog()
         #: The staged prefixes that can have records after the passes so far.
         self._staged: set[bytes] = set()
         try:
@@ -115,6 +121,8 @@ class Plan:
                 self._migrate(migration)
         if not self.problems:
             self._reach_class()
+        if not self.problems:
+            self._build_indexes()
 
     def _other_version(self) -> str:
         """Return why the class does not accept the stored version, or ""."""
@@ -244,6 +252,18 @@ class Plan:
         # The records that the older release creates will lack the fields that it does not have.
         for position, part in found.gone:
             layouts[position].added = sorted({*layouts[position].added, part})
+
+    def _build_indexes(self) -> None:
+        """Add a pass for each index that is new, or whose table the upgrade replaces."""
+        stored = self.stored.catalog
+        indexes = {index.identity: index for index in self._definition.indexes.values()}
+        self.catalog = next_catalog(stored, indexes.values(), self.moves)
+        for identity, numbered in self.catalog.indexes.items():
+            name = indexes[identity].table.stored_name
+            has_records = bool(self.moves.get(name, name in self.stored.fields))
+            if numbered.number > stored.last_number and has_records:
+                target = prefix_of_entries(numbered.number)
+                self.passes.append(BuildIndex(indexes[identity], self.prefix_of(name), target))
 
     # -- layouts and prefixes ---------------------------------------------------------------
 

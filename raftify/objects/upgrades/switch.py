@@ -1,9 +1,10 @@
 """The transactions of an upgrade that run no pass: the switch, the moves, and the discard.
 
-The *switch* is the one transaction that activates a release. It stores the new shape and the
-defaults of new fields, and deletes the fields that were converted or dropped. A converted table can
-be too large to get its name in that transaction. So the stored shape lists it in `moves`, and later
-steps move its staged records to their real prefix.
+The *switch* is the one transaction that activates a release. It stores the new shape, the catalog
+of the indexes and the defaults of new fields. It deletes the fields and indexes that were replaced
+or dropped, each as one range. A converted table can be too large to get its name in that
+transaction. So the stored shape lists it in `moves`, and later steps move its staged records to
+their real prefix.
 
 For example, the switch deletes the old `prices`, and stores `moves={"prices": ...}`. The leader
 crashes after it has moved half of the records. The next leader finds the rest at the staged prefix,
@@ -22,6 +23,7 @@ from __future__ import annotations
 from msgspec import structs
 
 from raftify.objects.state.definition import Definition
+from raftify.objects.state.tables.index_catalog import dropped_ranges, unfinished_range
 from raftify.objects.store.records import (
     COUNT,
     PROGRESS,
@@ -39,8 +41,8 @@ from raftify.objects.values.shape import Shape
 def switch(definition: Definition, plan: Plan) -> Changes:
     """Return the transaction that activates `definition`, after all passes of `plan`."""
     moves = {name: prefix for name, prefix in plan.moves.items() if prefix}
-    shape = structs.replace(definition.shape, fields=plan.fields, moves=moves)
-    changes = Changes({SHAPE: shape.encode()})
+    shape = structs.replace(definition.shape, fields=plan.fields, moves=moves, catalog=plan.catalog)
+    changes = Changes({SHAPE: shape.encode()}, dropped_ranges(plan.stored.catalog, plan.catalog))
     if plan.stored.is_staging:
         changes.records[PROGRESS] = None
     for name in plan.moves:
@@ -74,4 +76,5 @@ def move(work: StepWork, stored: Shape, name: str) -> None:
 def discard(stored: Shape) -> Changes:
     """Return the transaction that deletes all that an unfinished upgrade has written."""
     shape = structs.replace(stored, is_staging=False)
-    return Changes({SHAPE: shape.encode(), PROGRESS: None}, all_staged_ranges())
+    ranges = [*all_staged_ranges(), unfinished_range(stored.catalog)]
+    return Changes({SHAPE: shape.encode(), PROGRESS: None}, ranges)

@@ -37,14 +37,14 @@ from itertools import islice
 from operator import is_
 from typing import Any, Final, NoReturn, TypeVar
 
-from raftify.errors import NotUnique
+from raftify.errors import NotUnique, Upgrading
 from raftify.objects.state.context import MAX_TOUCHED_RECORDS, Scope
 from raftify.objects.state.jobs.effects import mistake
-from raftify.objects.state.tables.index_catalog import CATALOG, Catalog, decode_catalog
+from raftify.objects.state.tables.index_catalog import stored_prefix
 from raftify.objects.state.tables.index_definition import IndexDefinition, Parts
 from raftify.objects.state.tables.index_entries import Entries, IndexEntry
 from raftify.objects.state.tables.table import _DELETED, K, Table, V
-from raftify.objects.store.records import SHAPE, after_prefix
+from raftify.objects.store.records import after_prefix
 from raftify.objects.values.shape import Field
 
 R = TypeVar("R")
@@ -73,7 +73,7 @@ class IndexedTable(Table[K, V]):
         scope: Scope,
         field: Field,
         indexes: list[IndexDefinition],
-        all_indexes: Iterable[IndexDefinition],
+        all_indexes: tuple[IndexDefinition, ...],
         /,
     ) -> None:
         self._indexes = indexes
@@ -177,15 +177,17 @@ class IndexedTable(Table[K, V]):
 
     def _prefix_of(self, index: IndexDefinition) -> bytes:
         scope = self._scope
-        data = scope.get(scope.view, CATALOG)
-        if data is None and scope.get(scope.view, SHAPE) is None:
-            catalog = Catalog().after(self._all_indexes)
-        else:
-            catalog = decode_catalog(data)
-        stored = catalog.find(index)
-        if stored is None:
-            scope.fail(f"{index.place} exists only while the cluster has this release")
-        return stored.prefix
+        prefix = stored_prefix(index, scope.stored_shape, self._all_indexes)
+        if prefix is not None:
+            return prefix
+        problem = f"the index {index.place} exists only while the cluster has this release"
+        if not scope.is_read:
+            scope.fail(problem)
+        scope.failure = scope.failure or Upgrading(
+            f"{problem}: repeat the read when all members have one release, and the upgrade has "
+            "ended"
+        )
+        raise scope.failure
 
     def _follow(self) -> None:
         """Make the entries equal to the records that the code can have changed."""
@@ -265,7 +267,9 @@ class IndexedTable(Table[K, V]):
         return self._decoded_parts(packed, self._scope.get(self._scope.view, packed))
 
     def _decoded_parts(self, packed: bytes, data: bytes | None) -> list[Parts] | None:
-        return None if data is None else self._parts_of(packed, self._field.codec.decode(data))
+        # Not the codec of `_field`: a `KeptCodec` would note a record that the code has not used.
+        codec = self._indexes[0].table.codec
+        return None if data is None else self._parts_of(packed, codec.decode(data))
 
     def _parts_of(self, packed: bytes, value: object) -> list[Parts]:
         try:
