@@ -42,7 +42,7 @@ from raftify.objects.state.definition import Definition
 from raftify.objects.values.codec import Codec, unpack
 from raftify.objects.values.forms.basic import Form, TypeLayout, forms_in, pack, wire_of
 from raftify.objects.values.forms.classes import UNSET, FieldsForm, listed
-from raftify.objects.values.plain import items_of, members_by_wire
+from raftify.objects.values.plain import is_fixed_tuple, items_of, members_by_wire
 from raftify.objects.values.shape import Field, Shape
 
 #: A transaction forgets the objects that its code has dropped when it has this number of them.
@@ -299,7 +299,7 @@ def _parts_of(node: _Node) -> Iterator[tuple[str, object, Any]]:
     groups: list[Iterable[object]]
     if isinstance(node.value, dict):
         groups = [(), node.value.values()]
-    elif layout.kind.startswith("tuple of"):
+    elif is_fixed_tuple(layout):
         groups = [[item] for item in node.value]
     else:
         groups = [() if isinstance(node.value, set | frozenset) else node.value]

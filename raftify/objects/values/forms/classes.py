@@ -33,7 +33,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
@@ -103,7 +103,9 @@ class Difference(Enum):
     IGNORED = 2
 
 
-#: While a call or its result is read, this collects each difference with its stored name.
+#: Collects each difference in a call or a result, with its stored name. The first difference in a
+#: call creates the set, so that a call of the same release pays nothing. Each transaction has a new
+#: context, and so begins without a set.
 DIFFERENCES: Final = ContextVar[set[tuple[Difference, str]] | None](
     "raftify.differences", default=None
 )
@@ -266,7 +268,7 @@ class FieldsForm(Form):
             budget.spend_values(1)
         # The default of an optional parameter is a sentinel, which no release sends.
         if not attribute.is_optional:
-            _note(Difference.MISSING, [attribute.stored_name])
+            self._note(Difference.MISSING, [attribute.stored_name])
         if attribute.default is not MISSING:
             values[name] = attribute.form.read(attribute.default, 0)
         elif attribute.factory and self.purpose is not Purpose.RECORD:
@@ -283,7 +285,16 @@ class FieldsForm(Form):
             if refused := unknown - {*listed(plain, IGNORABLE)}:
                 name = f".{min(map(str, refused)):.60}"
                 raise Mismatch("this release does not have it").inside(name)
-            _note(Difference.IGNORED, unknown)
+            self._note(Difference.IGNORED, unknown)
+
+    def _note(self, difference: Difference, names: Collection[str]) -> None:
+        """Add `names` to `DIFFERENCES`."""
+        differences = DIFFERENCES.get()
+        if differences is None and names and self.purpose is Purpose.ARGUMENT:
+            differences = set()
+            DIFFERENCES.set(differences)
+        if differences is not None and self.purpose is not Purpose.RECORD:
+            differences.update((difference, name) for name in names)
 
     def fits(self, plain: Any) -> bool:
         if type(plain) is not dict:
@@ -322,10 +333,10 @@ class TypedDictForm(FieldsForm):
 
     def _check_unknown(self, plain: dict[Any, Any], *, is_complete: bool) -> None:
         super()._check_unknown(plain, is_complete=is_complete)
-        if DIFFERENCES.get() is not None:
+        if self.purpose is not Purpose.RECORD:
             absent = {*listed(plain, ABSENT)}
-            _note(Difference.MISSING, self._python_names.keys() - plain.keys() - absent)
-            _note(Difference.IGNORED, absent - self._python_names.keys())
+            self._note(Difference.MISSING, self._python_names.keys() - plain.keys() - absent)
+            self._note(Difference.IGNORED, absent - self._python_names.keys())
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         names = [self._python_names[key] for key in plain if key in self._python_names]
@@ -525,11 +536,6 @@ def _slots_of(owner: type) -> set[str]:
         for name, attribute in vars(base).items()
         if type(attribute) is MemberDescriptorType
     }
-
-
-def _note(difference: Difference, names: Iterable[str]) -> None:
-    if (differences := DIFFERENCES.get()) is not None:
-        differences.update((difference, name) for name in names)
 
 
 def listed(plain: dict[Any, Any], key: int | None) -> Iterable[str]:
