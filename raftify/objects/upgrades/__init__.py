@@ -11,4 +11,5 @@ to the log (`leader/executor.py`), and a tool can apply them to a copy of the re
     indexes.py        the pass that builds an index
     switch.py         the transaction that activates the release, and the moves after it
     steps.py          selects the next transaction, and stores the progress
+    way_back.py       says whether the stored release can return after the upgrade
 """

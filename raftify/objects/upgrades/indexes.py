@@ -33,6 +33,7 @@ class BuildIndex(Pass):
 
     def __init__(self, index: IndexDefinition, source: bytes, target: bytes) -> None:
         super().__init__(f"the build of the index {index.place}", source)
+        self.name = index.place
         self._index = index
         self._target = target
 

@@ -61,6 +61,7 @@ class Plan:
             field is only deleted.
         catalog: the indexes after the switch. A rollback keeps none that the class lacks, because
             its commands could not maintain them.
+        absent: for each migration that runs, the names in `each` and `drops` that are not stored.
         blocked: by stored name, why a read of this class must not use a field before the switch.
     """
 
@@ -70,6 +71,7 @@ class Plan:
         self.passes: list[Pass] = []
         self.moves: dict[str, bytes] = {}
         self.blocked: dict[str, str] = {}
+        self.absent: dict[type[Migration], set[str]] = {}
         self.stored = Shape(definition.shape.version, {}, b"")
         self.fields: dict[str, FieldLayout] = {}
         self.catalog = Catalog()
@@ -97,6 +99,11 @@ class Plan:
     def is_done(self) -> bool:
         """The class can run commands: it is active, and no upgrade has left work."""
         return self.is_active and not self.stored.is_staging and not self.stored.moves
+
+    @property
+    def built_indexes(self) -> list[str]:
+        """The names of the indexes that the passes build."""
+        return [each.name for each in self.passes if isinstance(each, BuildIndex)]
 
     def digest(self) -> bytes:
         """Return bytes that are equal for plans that stage the same records. Empty: unknown."""
@@ -149,6 +156,8 @@ class Plan:
         A field in `drops` or `each` can be missing, because the site can have skipped the releases
         that had it.
         """
+        self.absent[kind] = {path for path in kind._raftify_drops if not self._has_path(path)}
+        self.absent[kind] |= {each.source for each in kind._raftify_methods} - self.fields.keys()
         self._drop(kind._raftify_drops)
         methods = [method for method in kind._raftify_methods if method.source in self.fields]
         sources = [self._take_source(kind, method) for method in methods]
@@ -163,6 +172,14 @@ class Plan:
         if kind.finish is not Migration.finish:
             finish = RunMigration(kind, kind.finish, self.moves, is_for_tests=is_for_tests)
             self.passes.append(finish)
+
+    def _has_path(self, path: str) -> bool:
+        return path in self.fields or any(
+            found == path
+            for name, field in self.fields.items()
+            if path.startswith(f"{name}.")
+            for found, _ in member_paths(field.value, 0, name, set())
+        )
 
     def _drop(self, paths: Collection[str]) -> None:
         for name in sorted(self.fields):
@@ -179,7 +196,7 @@ class Plan:
         """
         if not any(path.startswith(f"{name}.") for path in paths):
             return set()
-        pairs = {*_paths(self.fields[name].value, 0, name, set())}
+        pairs = {*member_paths(self.fields[name].value, 0, name, set())}
         counts = Counter(path for path, _ in pairs)
         members = {member for path, member in pairs if path in paths}
         for path in sorted({path for path, member in pairs if member in members}):
@@ -326,7 +343,7 @@ def _remove_members(layouts: list[TypeLayout], members: Collection[ClassField]) 
             layout.defaults[name] = pack(plain)
 
 
-def _paths(
+def member_paths(
     layouts: list[TypeLayout], position: int, path: str, outer: set[int]
 ) -> Iterator[tuple[str, ClassField]]:
     """Yield the path of each field of each class. A path does not name containers and unions.
@@ -340,4 +357,4 @@ def _paths(
         if is_class:
             yield inner, (position, name)
         if part != position and part not in outer:
-            yield from _paths(layouts, part, inner, {*outer, position})
+            yield from member_paths(layouts, part, inner, {*outer, position})

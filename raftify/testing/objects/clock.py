@@ -124,6 +124,15 @@ class Clock:
             raise ConfigError(f"advance needs 0 to {MAX_SECONDS:.0f} seconds, not {seconds!r:.60}")
         _finish(self._advance(timedelta(seconds=step)))
 
+    def _move(self, old: DirectAccess, new: DirectAccess) -> None:
+        """Run the jobs of `new` instead of those of `old`, of which it is an upgraded copy."""
+        driver = InstanceDriver(new)
+        for earlier in [*self._drivers]:
+            if isinstance(earlier, InstanceDriver) and earlier.access is old:
+                driver.follow(earlier)
+                self._drivers.remove(earlier)
+        self._drivers.append(driver)
+
     def _read(self) -> tuple[float, float]:
         return self._now.timestamp(), self.elapsed
 

@@ -17,7 +17,7 @@ from contextlib import (
     closing,
     contextmanager,
 )
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar, cast
 from unittest.mock import patch
 
@@ -37,8 +37,10 @@ from raftify.objects.api.client import Client
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
 from raftify.objects.api.node import Node
 from raftify.objects.jobs.steps import JobStep
-from raftify.objects.state.definition import definition_of
-from raftify.objects.state.state import S
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition, definition_of
+from raftify.objects.state.state import S, State
+from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
@@ -50,6 +52,8 @@ from raftify.raft.transport.connection.channel import max_payload_bytes
 from raftify.testing.memory_network import MemoryNetwork
 from raftify.testing.objects.clock import Clock
 from raftify.testing.objects.jobs import JobDriver
+from raftify.testing.objects.releases import checked_definition
+from raftify.testing.objects.upgrades import install
 
 R = TypeVar("R")
 
@@ -109,6 +113,48 @@ class MemoryCluster:
         client = Client(state, cluster=_ADDRESS)
         self._member(client)
         return client
+
+    def upgrade(self, state: type[State], /) -> None:
+        """Restart the member of an earlier or later release with the class `state`.
+
+            old = cluster.client(ShopV1)
+            await old.call(ShopV1.set_price, "tea", 1.1)
+            cluster.upgrade(Shop)
+
+        It returns when the data is converted. The jobs continue. Existing nodes and clients keep
+        their class and call the new member, so a test can check an old caller. Watches end, as at
+        each restart.
+
+        Raises:
+            UpgradeRefused: a real cluster would refuse it. The old release continues.
+            ConfigError: no member runs a class with the stored name of `state`.
+        """
+        definition = checked_definition(state)
+        with self._lock:
+            running = [each for each in self._clusters if each.runs_release_of(definition)]
+            if not running:
+                raise ConfigError(
+                    f"no member runs a release of {definition.name}: first use `node` or `client` "
+                    f'with the old class, and mark that class with `@StoredAs("{definition.name}")`'
+                )
+            for cluster in running:
+                self._restart(cluster, definition)
+
+    def _restart(self, cluster: _OneCluster, definition: Definition) -> None:
+        assert cluster.member is not None
+        old = cast("_MemoryMember", cluster.member._target)
+        # A trial on a copy gives a refusal its cause, and the old member need not stop for it.
+        with old.driver.records() as records:
+            context = Context(old.driver.revision() + 1, *self.clock._read())
+            install(definition, Overlay(records), context)
+        self._loop.submit(old.stack.aclose()).result()
+        self.clock._drivers.remove(old.driver)
+        starting = _start(definition.kind, cluster.storage, self.clock, self._loop)
+        new = self._loop.submit(starting).result()
+        new.driver.follow(old.driver)
+        cluster.earlier.append(cluster.kind)
+        cluster.kind = definition.kind
+        cluster.member = _OnLoop(new, self._loop)
 
     def __enter__(self) -> Self:
         if MemoryCluster._is_active:
@@ -204,8 +250,8 @@ class MemoryCluster:
         if cluster.member is None:
             with self._lock:
                 if cluster.member is None:
-                    starting = self._loop.submit(_start(cluster.kind, self.clock, self._loop))
-                    cluster.member = _OnLoop(starting.result(), self._loop)
+                    starting = _start(cluster.kind, cluster.storage, self.clock, self._loop)
+                    cluster.member = _OnLoop(self._loop.submit(starting).result(), self._loop)
         # The member has a copy of its definition, which shares the methods with the original.
         if cluster.member._definition.commands is not definition_of(cluster.kind).commands:
             raise caller._definition.reloaded()
@@ -222,7 +268,8 @@ class MemoryCluster:
             own = [address for address in place.addresses if address != _ADDRESS]
             if used := [address for address in own if address in self._by_address]:
                 cluster = self._by_address[used[0]]
-                _check_program(used[0], cluster.kind, kind)
+                if kind not in cluster.earlier:
+                    _check_program(used[0], cluster.kind, kind)
             else:
                 cluster = self._first_use(kind, has_address=bool(own))
             if place.cluster_id:
@@ -235,7 +282,8 @@ class MemoryCluster:
         """Return the cluster for a caller without a known address. It can be a new one."""
         # The clusters of `node` and `client` have no address, so they fit each one.
         unplaced = [each for each in self._clusters if each not in self._by_address.values()]
-        same = [each for each in (unplaced if has_address else self._clusters) if each.kind is kind]
+        candidates = unplaced if has_address else self._clusters
+        same = [each for each in candidates if kind in (each.kind, *each.earlier)]
         if fitting := same or [each for each in unplaced if issubclass(each.kind, kind)]:
             return fitting[0]
         self._clusters.append(_OneCluster(kind))
@@ -248,6 +296,13 @@ class MemoryCluster:
         self._cluster_ids.update(dict.fromkeys(addresses, wanted))
 
 
+class _LastingStorage(MemStorage):
+    """A log that survives the restart of its member."""
+
+    def close(self) -> None:
+        """Keep the entries."""
+
+
 @dataclass(eq=False)
 class _OneCluster:
     """A cluster of a State class or of `CoordinationMachine`. Its first call starts it."""
@@ -255,6 +310,14 @@ class _OneCluster:
     kind: type
     member: _OnLoop | None = None
     service: _MemoryService | None = None
+    storage: MemStorage = field(default_factory=_LastingStorage)
+    #: The classes that it has run before `upgrade`. Their callers still reach it.
+    earlier: list[type] = field(default_factory=list)
+
+    def runs_release_of(self, definition: Definition) -> bool:
+        if self.member is None:
+            return False
+        return not definition.shape.other_class(definition_of(self.kind).shape)
 
 
 class _Place(NamedTuple):
@@ -306,6 +369,9 @@ async def _query_as_client(client: Client[Any], data: bytes) -> bytes:
 class _MemoryMember(Member[Any]):
     #: `_connection`, for other threads.
     connection: tuple[_OnLoop, ...]
+    driver: _MemberDriver
+    #: Stops the member.
+    stack: AsyncExitStack
 
 
 class _MemberDriver(JobDriver):
@@ -327,37 +393,40 @@ class _MemberDriver(JobDriver):
         return self._replica.head.revision - 1  # the first transaction stores the shape
 
 
-async def _start(kind: Any, clock: Clock, loop: _LoopThread) -> _MemoryMember:
+async def _start(kind: Any, storage: MemStorage, clock: Clock, loop: _LoopThread) -> _MemoryMember:
     member = _MemoryMember(kind)
     replica = create_replica(member._definition, None)
     logger = logging.getLogger("raftify")
     driver = _MemberDriver(member, replica, loop)
     member._definition = driver.definition
-    raft = _new_node(replica)
+    member.driver = driver
+    member.stack = await loop.stack.enter_async_context(AsyncExitStack())
+    raft = _new_node(replica, storage)
 
     def clocks() -> tuple[float, float]:
         # A leader measures `elapsed` from its first entry, but the clock can be older.
         return clock.now.timestamp(), clock.elapsed if replica.head.cluster_uid else 0.0
 
     service = member._attach(raft, MemberEnvironment(clocks, starts_jobs=False), logger)
-    loop.stack.push_async_callback(service.wait_until_closed)
-    _run_node(raft, loop)
+    member.stack.push_async_callback(service.wait_until_closed)
+    _run_node(raft, member.stack)
     async with asyncio.timeout(_START_TIMEOUT):
-        while not replica.head.cluster_uid:  # noqa: ASYNC110 - another thread sets it
+        await raft.read_index()  # after a restart, the records are those of the whole log then
+        while not service._shapes.is_done():  # noqa: ASYNC110 - another thread stores the shape
             await asyncio.sleep(0.001)
     member.connection = tuple(_OnLoop(part, loop) for part in member._connected())
     clock._drivers.append(driver)
     return member
 
 
-def _new_node(machine: Any) -> Raft[Any]:
+def _new_node(machine: Any, storage: MemStorage) -> Raft[Any]:
     transport = MemoryNetwork().transport(_ADDRESS)
-    return Raft.bootstrap(1, _ADDRESS, MemStorage.create(), machine, transport=transport)
+    return Raft.bootstrap(1, _ADDRESS, storage, machine, transport=transport)
 
 
-def _run_node(raft: Raft[Any], loop: _LoopThread) -> None:
-    loop.stack.push_async_callback(asyncio.wait_for, asyncio.create_task(raft.run()), None)
-    loop.stack.push_async_callback(raft.quit)
+def _run_node(raft: Raft[Any], stack: AsyncExitStack) -> None:
+    stack.push_async_callback(asyncio.wait_for, asyncio.create_task(raft.run()), None)
+    stack.push_async_callback(raft.quit)
 
 
 class _MemoryService:
@@ -380,8 +449,9 @@ class _MemoryService:
 
 
 async def _start_service(loop: _LoopThread) -> _MemoryService:
-    caller = MemberCaller(raft := _new_node(CoordinationMachine()))
-    _run_node(raft, loop)
+    raft = _new_node(CoordinationMachine(), MemStorage.create())
+    caller = MemberCaller(raft)
+    _run_node(raft, loop.stack)
     return _MemoryService(caller, await loop.stack.enter_async_context(run_member(caller)), loop)
 
 

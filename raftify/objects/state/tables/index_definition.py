@@ -44,6 +44,8 @@ from raftify.objects.values.shape import Field
 #: The values of a record that decide its entry: those of the key, and then that of the condition.
 Parts = tuple[Any, ...]
 
+#: The end of the identity of a unique index.
+UNIQUE_SUFFIX: Final = " unique"
 #: The length of the prefix that the entries of one index have; see `index_catalog.py`.
 PREFIX_BYTES: Final = 6
 #: The limit for the key in the index and the key of the record together.
@@ -142,7 +144,7 @@ class IndexDefinition:
             columns.append(column)
             self.identity += f" where {column.stored_name}={self._encode_constant(column).hex()}"
         if self.is_unique:
-            self.identity += " unique"
+            self.identity += UNIQUE_SUFFIX
         self.parts_of = _getter([column.names for column in columns])
 
     def key_of(self, parts: Parts | None) -> bytes | None:

@@ -1,0 +1,87 @@
+"""`upgraded`: runs the upgrade of a cluster on the records of an instance in memory.
+
+An instance such as `Shop()` has records like a member, but no stored shape. So `upgraded` first
+adds what the first switch of a cluster stores. Then it applies the steps of the real `Upgrade`.
+The result has a stored shape, so a test can continue with a rollback or the next release.
+
+Invariants:
+
+- The records of the old instance do not change, also after a refusal.
+"""
+
+from __future__ import annotations
+
+import inspect
+from typing import cast
+
+from raftify.errors import ConfigError
+from raftify.errors.arguments import short_repr
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.globals import seed_generators
+from raftify.objects.state.memory import DirectAccess, NoRecords
+from raftify.objects.state.state import S, State
+from raftify.objects.store.overlay import Overlay
+from raftify.objects.store.records import END, SHAPE, Changes
+from raftify.objects.upgrades.steps import Upgrade
+from raftify.objects.values.shape import Shape
+from raftify.testing.objects.clock import Clock
+from raftify.testing.objects.releases import checked_definition
+
+
+def upgraded(state: State, kind: type[S]) -> S:
+    """Return an instance of the release `kind` with the data of `state`, after a real upgrade.
+
+        old = ShopV1()
+        old.prices["tea"] = 1.1
+        shop = upgraded(old, Shop)
+        assert shop.prices["tea"] == Decimal("1.1")
+
+    It runs the migrations, builds the indexes and checks the waiting jobs, as a leader does. With
+    an earlier release it is a rollback. `state` keeps its records. If it has a `Clock`, that clock
+    runs the jobs of the result from now on, and no longer those of `state`.
+
+    Args:
+        state: an instance such as `ShopV1()`, or an earlier result. Its class stands for a
+            release of `kind`, so it can have any name. `check_releases` checks the real names.
+
+    Raises:
+        UpgradeRefused: a cluster would refuse it. Its cause is the exception of the migration.
+        ConfigError: an argument is invalid.
+    """
+    old = getattr(state, "_raftify_transaction", None)
+    if not isinstance(old, DirectAccess):
+        raise ConfigError(f"upgraded needs an instance such as `Shop()`, not {short_repr(state)}")
+    definition = checked_definition(kind)
+    definition.check_thread()
+    old.flush()
+    context = old.next_context()
+    records = Overlay(NoRecords())
+    if old.records.get(SHAPE) is None:
+        install(old.definition, records, context)
+    records.update(Changes(dict(old.records.scan(b"", END))))
+    _rename_class(records, definition)
+    seed_generators(definition)
+    install(definition, records, context)
+    new = DirectAccess(definition, records)
+    new.context = context
+    new.clocks = old.clocks
+    new.random = old.random
+    if inspect.ismethod(old.clocks) and isinstance(clock := old.clocks.__self__, Clock):
+        clock._move(old, new)
+    return cast("S", new.state)
+
+
+def _rename_class(records: Overlay, definition: Definition) -> None:
+    """Let the records belong to `definition`, if the test's copy of the class has another name."""
+    stored = Shape.decode(records.get(SHAPE) or b"")
+    if definition.shape.other_class(stored):
+        stored.classes = definition.shape.classes
+        records.update(Changes({SHAPE: stored.encode()}))
+
+
+def install(definition: Definition, records: Overlay, context: Context) -> None:
+    """Apply all steps of the upgrade to `records`, or raise UpgradeRefused."""
+    upgrade = Upgrade(definition.for_tests())
+    while step := upgrade.next_step(records, context):
+        records.update(step.changes)
