@@ -301,7 +301,7 @@ class IndexedTable(Table[K, V]):
 
     def _record_of(self, entries: Entries, entry: IndexEntry) -> tuple[K, V] | None:
         """Return the record of an entry, or None if this transaction has changed its key since."""
-        packed = self._field.prefix + entry.record_key
+        packed = self._stored_key(entry)
         value: Any = _DELETED
         if packed in self._values:
             if self._values[packed] is not _DELETED:
@@ -322,7 +322,7 @@ class IndexedTable(Table[K, V]):
         """Fail if `entry` is stored, but the stored record has another key or does not exist."""
         if entry in entries.made or not self._scope.has_fixed_view:
             return
-        packed = self._field.prefix + entry.record_key
+        packed = self._stored_key(entry)
         parts = self._parts_for(entries, self._stored_parts(packed))
         if self._entry(entries.index, packed, parts) != entry:
             self._scope.fail(
@@ -335,21 +335,30 @@ class IndexedTable(Table[K, V]):
         """Raise NotUnique if two records have one of the keys in `_unchecked[start:]`."""
         stop = len(self._unchecked)
         for entries, key in dict.fromkeys(self._unchecked[start:]):
-            if len(self._first_two(entries, key)) < 2:
-                continue
-            self._follow()  # `_follow_recent` can have skipped one of the two
-            found = self._first_two(entries, key)
-            if len(found) == 2:
+            if found := self._duplicate(entries, key):
                 for entry in found:
                     self._check_not_damaged(entries, entry)
-                first, second = (
-                    self._field.place(self._field.prefix + e.record_key) for e in found
-                )
+                first, second = (self._field.place(self._stored_key(entry)) for entry in found)
                 raise NotUnique(
                     f"{first} and {second} would have the same key in the unique index "
                     f"{entries.index.place}"
                 )
         del self._unchecked[start:stop]
+
+    def _duplicate(self, entries: Entries, key: bytes) -> list[IndexEntry] | None:
+        """Return the entries of two records that have `key` now, or None."""
+        confirmed = None
+        while len(found := self._first_two(entries, key)) == 2:
+            if found == confirmed:
+                return found
+            # `_follow_recent` can have skipped a change of these records.
+            self._touch(map(self._stored_key, found))
+            self._follow_touched()
+            confirmed = found
+        return None
+
+    def _stored_key(self, entry: IndexEntry) -> bytes:
+        return self._field.prefix + entry.record_key
 
     def _first_two(self, entries: Entries, key: bytes) -> list[IndexEntry]:
         low = entries.prefix + key

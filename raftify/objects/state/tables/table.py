@@ -333,6 +333,9 @@ class Table(MutableMapping[K, V]):
 
         It is one change in the log for any number of records. With `start` or `stop`, it reads the
         records to count them. Without a bound, it reads none of them.
+
+        If the table has an index, a range with a bound also deletes each entry. These count for the
+        size of a command, so delete a large range with `context().for_each`.
         """
         low, high = self._bounds(start, stop)
         if self._scope.is_read:
