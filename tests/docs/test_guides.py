@@ -3,11 +3,14 @@
 The first and the last snippet of docs/state-machines/tutorial.md are executed before each page.
 They define a state machine, and `start`, which starts a node on an in-memory network. Snippets
 after a line `<!-- shape -->` are not executed, but must be valid Python.
+
+A `text` block directly after a snippet is its output. In it, `...` stands for any text.
 """
 
 from __future__ import annotations
 
 import asyncio
+import doctest
 import inspect
 import re
 from contextlib import AsyncExitStack
@@ -36,6 +39,9 @@ TESTED_ELSEWHERE = {
     "testing.md",
 }
 MAX_SHAPES = 2
+#: Pages that show all output of their snippets.
+WITH_OUTPUT = {"indexes.md", "versions.md"}
+OUTPUT = re.compile(r"^```\n\n```text\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 GUIDES = [p for p in sorted(DOCS.rglob("*.md")) if p.name not in TESTED_ELSEWHERE and snippets(p)]
@@ -67,6 +73,17 @@ async def test_the_snippets_run_in_order(
                 await run(code, namespace)
     assert sum(is_shape for is_shape, _ in own) <= MAX_SHAPES
     assert page.name != "fault-runs.md" or "seed 1: ok" in capsys.readouterr().out
+    if page.name in WITH_OUTPUT:
+        check_output(page, capsys.readouterr().out)
+
+
+def check_output(page: Path, printed: str) -> None:
+    shown = "".join(OUTPUT.findall(page.read_text(encoding="utf-8")))
+    flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
+    checker = doctest.OutputChecker()
+    assert checker.check_output(shown, printed, flags), checker.output_difference(
+        doctest.Example("", shown), printed, flags | doctest.REPORT_NDIFF
+    )
 
 
 async def stop_nodes(namespace: dict[str, Any]) -> None:
