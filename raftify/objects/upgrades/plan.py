@@ -216,7 +216,9 @@ class Plan:
     ) -> tuple[SourceTypes, bytes]:
         """Take the source of `method` away. Return the types that read it, and its prefix."""
         types = method.types(kind, is_table=self.fields[method.source].key is not None)
-        self._adopt(method.source, types.layout, f"{kind.__name__}.{method.function.__name__}")
+        owner = f"{kind.__name__}.{method.function.__name__}"
+        advice = "The parameters of a method with `each` need the types of the old records"
+        self._adopt(method.source, types.layout, owner, advice)
         return types, self._take(method.source)
 
     def _stage_field(self, field: Field, migration: Definition) -> None:
@@ -224,7 +226,8 @@ class Plan:
         name = field.stored_name
         layout = migration.shape.fields[name]
         if name in self.fields:
-            self._adopt(name, layout, migration.name)
+            advice = f'To give `{name}` another type, convert it in a method with @each("{name}")'
+            self._adopt(name, layout, migration.name, advice)
             if name not in self.moves:
                 self._copy(name)
             return
@@ -249,7 +252,7 @@ class Plan:
             for field in self._definition.fields.values():
                 self._roll_back(field)
         else:
-            advice = "A rename needs `StoredAs`, and a removal or another type needs a migration"
+            advice = "A rename needs `StoredAs`, and each other such change needs a migration"
             self.problems += [*problems, advice]
 
     def _roll_back(self, field: Field) -> None:
@@ -284,10 +287,16 @@ class Plan:
 
     # -- layouts and prefixes ---------------------------------------------------------------
 
-    def _adopt(self, name: str, layout: FieldLayout, owner: str) -> None:
-        """Replace the layout of a field by one of `owner`, which must read all of its records."""
+    def _adopt(self, name: str, layout: FieldLayout, owner: str, advice: str = "") -> None:
+        """Replace the layout of a field by one of `owner`, which must read all of its records.
+
+        Args:
+            advice: follows the problems if it cannot.
+        """
         found = compare_field(name, self.fields[name], layout)
         self.problems += [f"in {owner}, {problem}" for problem in found.obstacles]
+        if found.obstacles and advice:
+            self.problems.append(advice)
         if found.fills:
             self._copy(name, fills=found.fills)
         self.fields[name] = found.new
