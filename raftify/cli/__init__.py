@@ -1,6 +1,6 @@
 """The command line tool `raftify-cli`.
 
 `main.py` is the program, and `commands/` has its commands. `repair/` has the commands for the
-runbooks, and `objects/` has the code for the data of a `State` class. The other files contain the
-options and the output that the commands share.
+runbooks, and `objects/` has the code for the data of a `State` class. `upgrade/` has
+`check-upgrade`. The other files contain the options and the output that the commands share.
 """

@@ -44,7 +44,14 @@ from raftify.raft.wire.records import SnapshotDescriptor
 
 @contextmanager
 def rebuilt_records(path: Path, until: int | None) -> Iterator[StoreReader]:
-    """Yield a reader of the records in the data directory or the backup file `path`.
+    """Yield a reader of `rebuilt_replica`."""
+    with rebuilt_replica(path, until) as replica:
+        yield replica.reader()
+
+
+@contextmanager
+def rebuilt_replica(path: Path, until: int | None) -> Iterator[Replica]:
+    """Yield a temporary copy of the records in the data directory or the backup file `path`.
 
     Args:
         until: the index of the last entry to apply. None: the last committed entry.
@@ -64,7 +71,7 @@ def rebuilt_records(path: Path, until: int | None) -> Iterator[StoreReader]:
                 else:
                     progress.step("reading the snapshot and the log")
                     builder.read_directory(path)
-            yield builder.replica.reader()
+            yield builder.replica
         finally:
             builder.replica.close(None)
 

@@ -1,0 +1,150 @@
+"""The child process of `check-upgrade`: runs an upgrade on a temporary copy of the records.
+
+It builds the copy on disk (`objects/rebuild.py`), and applies the steps of the real `Upgrade`
+to it. So it needs the memory of one step, like a member.
+
+Its arguments are the class, the backup, a directory for the copy, and the time limit of a step in
+seconds. It writes lines of JSON to standard output: `{"step": label}` before each step, and
+`{"step": ""}` after it. The last line is `{"outcome": ...}` or `{"error": text}`. The output of the
+program's code goes to standard error.
+
+Invariants:
+
+- After the time limit, `faulthandler` prints the stack and ends the process. It needs no GIL, so
+  this also works in a regular expression that never ends.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import json
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from dataclasses import asdict
+from pathlib import Path
+from typing import TextIO
+
+from raftify.cli.format import import_callable
+from raftify.cli.objects.rebuild import rebuilt_replica
+from raftify.cli.output import ProgressReport
+from raftify.cli.upgrade.check_upgrade import TrialOutcome
+from raftify.concurrency.event_loop import tune_interpreter
+from raftify.concurrency.wall_clock import time_after
+from raftify.errors import ConfigError, RaftifyError, UpgradeRefused
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition, definition_of
+from raftify.objects.state.state import State
+from raftify.objects.store.replica import Replica
+from raftify.objects.upgrades.steps import Step, Upgrade
+from raftify.objects.upgrades.way_back import way_back
+
+
+class _Trial:
+    """Upgrades the records of `replica` to `definition`.
+
+    Args:
+        messages: the pipe to the parent.
+        limit: the seconds that one step may take.
+    """
+
+    def __init__(
+        self, definition: Definition, replica: Replica, messages: TextIO, limit: float
+    ) -> None:
+        self._definition = definition
+        self._replica = replica
+        self._messages = messages
+        self._limit = limit
+        self._upgrade = Upgrade(definition)
+
+    def run(self) -> TrialOutcome:
+        if self._replica.shape is None:
+            raise ConfigError("the source has no data of a State class: check the file or ADDR")
+        plan = self._upgrade.plan(self._replica.shape)
+        outcome = TrialOutcome("", plan.stored.version, self._definition.shape.version)
+        try:
+            self._run_steps(outcome)
+        except UpgradeRefused as refusal:
+            return TrialOutcome(str(refusal), outcome.stored_version, outcome.version)
+        back = way_back(self._definition, plan)
+        outcome.passes = [each.label for each in plan.passes]
+        outcome.way_back = back.kind
+        outcome.way_back_conditions = [*back.conditions]
+        outcome.way_back_text = str(back)
+        return outcome
+
+    def _run_steps(self, outcome: TrialOutcome) -> None:
+        """Apply all steps, and add their costs to `outcome`."""
+        replica = self._replica
+        first_size = replica.records.size_bytes
+        with ProgressReport() as progress:
+            while True:
+                start = time.process_time()
+                step = self._next_step()
+                if step is None:
+                    return
+                replica.records.write(step.changes)
+                outcome.cpu_seconds += time.process_time() - start
+                outcome.log_bytes += step.size
+                growth = replica.records.size_bytes - first_size
+                outcome.growth_bytes = max(outcome.growth_bytes, growth)
+                progress.step(step.progress)
+                if replica.needs_clean_up:  # a member also frees some records between two entries
+                    replica.clean_up()
+
+    def _next_step(self) -> Step | None:
+        head = self._replica.head
+        now = time.time()
+        moment = time_after(head.time, now)
+        context = Context(head.revision + 1, moment, head.elapsed, None, now, head.cluster_uid)
+        with (
+            closing(self._replica.reader()) as view,
+            self._time_limit(self._upgrade.next_label(view)),
+        ):
+            return self._upgrade.next_step(view, context, "check-upgrade")
+
+    @contextmanager
+    def _time_limit(self, label: str) -> Iterator[None]:
+        _send(self._messages, "step", label)
+        faulthandler.dump_traceback_later(self._limit, exit=True, file=2)
+        try:
+            yield
+        finally:
+            faulthandler.cancel_dump_traceback_later()
+            _send(self._messages, "step", "")
+
+
+def _send(messages: TextIO, kind: str, value: object) -> None:
+    print(json.dumps({kind: value}), file=messages, flush=True)
+
+
+def _load(name: str) -> Definition:
+    kind = import_callable(name)
+    if not isinstance(kind, type) or not issubclass(kind, State):
+        raise ConfigError(f"{name} is not a subclass of State: name the class that `serve` runs")
+    return definition_of(kind)
+
+
+def main() -> None:
+    name, source, directory, limit = sys.argv[1:]
+    messages = os.fdopen(os.dup(1), "w", encoding="ascii")
+    os.dup2(2, 1)
+    faulthandler.enable(2)
+    tempfile.tempdir = directory
+    tune_interpreter()  # as in a member, so that the CPU times are alike
+    try:
+        definition = _load(name)
+        with rebuilt_replica(Path(source), None) as replica:
+            outcome = _Trial(definition, replica, messages, float(limit)).run()
+    except (RaftifyError, OSError) as error:
+        _send(messages, "error", str(error))
+    else:
+        sys.stdout.flush()
+        _send(messages, "outcome", asdict(outcome))
+
+
+if __name__ == "__main__":
+    main()
