@@ -34,11 +34,10 @@ import sys
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import structs
 
-from raftify.objects.state.definition import Definition
 from raftify.objects.values.codec import Codec, unpack
 from raftify.objects.values.forms.basic import Form, TypeLayout, forms_in, pack, wire_of
 from raftify.objects.values.forms.classes import UNSET, FieldsForm, listed
@@ -47,6 +46,13 @@ from raftify.objects.values.shape import Field, Shape
 
 #: A transaction forgets the objects that its code has dropped when it has this number of them.
 _MIN_ORIGINS: Final = 1024
+
+
+class _Definition(Protocol):
+    """The attributes of a `Definition` that this module uses. Its import would be a cycle."""
+
+    fields: dict[str, Field]
+    shape: Shape
 
 
 @dataclass(eq=False, slots=True)
@@ -142,7 +148,7 @@ def _describe_type(layouts: list[TypeLayout], root: int) -> bytes:
 
 
 @lru_cache(maxsize=16)
-def kept_fields(definition: Definition, shape: bytes) -> dict[str, _Members]:
+def kept_fields(definition: _Definition, shape: bytes) -> dict[str, _Members]:
     """Return the argument for `KeptValues`. It is empty if the class has all stored fields.
 
     Args:
