@@ -16,7 +16,7 @@ import pytest
 from raftify.errors import OutcomeUnknown
 from raftify.raft.client import create_client
 from tests.support.processes import NodeProcess, ProcessCluster, check_writes, write_while
-from tests.support.small_disk import small_disk
+from tests.support.storage.small_disk import small_disk
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 

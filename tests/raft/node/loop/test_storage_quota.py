@@ -18,7 +18,7 @@ from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
 from tests.support.simulation import FEW_HEARTBEATS, simulated, tally
-from tests.support.small_disk import small_disk
+from tests.support.storage.small_disk import small_disk
 
 SMALL, LARGE = 1 << 20, 1 << 30
 #: Repetitions of this entry do not enlarge the state.
