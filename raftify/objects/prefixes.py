@@ -26,5 +26,5 @@ OPERATE_PREFIX: Final = b"\xc1jobs"
 PAGE_PREFIX: Final = b"\xc1records"
 #: A complete query with an empty response. It waits until the member can answer queries.
 EMPTY_QUERY: Final = b"\xc1empty"
-#: The complete query for `ChangeHistory.position`.
+#: Begins the query for `ChangeHistory.position`. The `WatchRequest` of a new watch can follow.
 POSITION_QUERY: Final = b"\xc1position"

@@ -37,6 +37,7 @@ from raftify.cli.options import open_client
 from raftify.cli.output import print_json, print_result, print_warning
 from raftify.errors import ConfigError, MalformedMessage, Rejected
 from raftify.errors.text import printable
+from raftify.objects.api.upgrading import run_through_upgrade
 from raftify.objects.jobs.interventions import DropResult, Operate
 from raftify.objects.jobs.operation import describe_pauses, operate_request
 from raftify.objects.store.jobs import (
@@ -219,7 +220,7 @@ async def operate(arguments: argparse.Namespace) -> None:
 
 async def _change_pause(client: RaftServiceClient, arguments: argparse.Namespace) -> None:
     function = arguments.function
-    await _send(client, Operate(arguments.action, function=function or ""))
+    await _send(client, arguments, Operate(arguments.action, function=function or ""))
     is_paused = arguments.action == "pause"
     subject = f"the jobs of `{function}`" if function else "jobs"
     text = f"{subject} are {'paused' if is_paused else 'resumed'}"
@@ -232,7 +233,7 @@ async def _change_job(
     client: RaftServiceClient, arguments: argparse.Namespace, name: str, key: str = ""
 ) -> None:
     """Retry or drop one job."""
-    response = await _send(client, Operate(arguments.action, name, key=key))
+    response = await _send(client, arguments, Operate(arguments.action, name, key=key))
     text = f"{name} {_DONE[arguments.action]}"
     if arguments.action == "drop" and _decode_dropped(response).failures:
         text += "; its `then` gets an EffectFailure"
@@ -267,7 +268,7 @@ async def _drop_function(client: RaftServiceClient, arguments: argparse.Namespac
     total = DropResult(position="")
     while total.position is not None:
         step = Operate("drop", total.position, function, has_dropped=total.count > 0)
-        last = _decode_dropped(await _send(client, step))
+        last = _decode_dropped(await _send(client, arguments, step))
         total = DropResult(total.count + last.count, total.failures + last.failures, last.position)
     text = f"the jobs of `{function}` are dropped ({total.count:,})"
     if total.failures:
@@ -283,10 +284,13 @@ def _decode_dropped(response: bytes) -> DropResult:
         raise MalformedMessage(f"cannot decode the result of a drop: {error}") from None
 
 
-async def _send(client: RaftServiceClient, step: Operate) -> bytes:
+async def _send(client: RaftServiceClient, arguments: argparse.Namespace, step: Operate) -> bytes:
     """Send an operator's request to the leader. Raise Rejected if its transaction fails."""
     with needs_state_class():
-        response = await client.request(operate_request(step))
+        request = operate_request(step)
+        response = await run_through_upgrade(
+            lambda left: client.request(request, timeout=left), arguments.timeout
+        )
     if is_failure(response):
         raise Rejected(failure_message(response))
     return response

@@ -1,7 +1,8 @@
 """The classes that a program uses to run or to call a `State` class.
 
-node.py    `Node`: the start and the stop of a member
-client.py  `Client`: calls a cluster from another program
-caller.py  the calls that both have in common
-member.py  connects the other folders of this layer to a running `Raft`
+node.py       `Node`: the start and the stop of a member
+client.py     `Client`: calls a cluster from another program
+caller.py     the calls that both have in common
+upgrading.py  repeats a call while the cluster converts its data
+member.py     connects the other folders of this layer to a running `Raft`
 """

@@ -14,6 +14,8 @@ The class checks and encodes the call of a method, sends it through a `Raft` or 
 - `watch` asks for the current revision, unless the caller gives one, and follows the later changes.
   A client gets them as a stream from a member.
 
+During an upgrade, all three repeat their request until the timeout (`upgrading.py`).
+
 The subclasses open and close the connection. `Member` (`member.py`) also implements the reads with
 a function, and the watches of a node.
 
@@ -33,6 +35,8 @@ from contextlib import aclosing, nullcontext
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 
+from msgspec import msgpack
+
 from raftify.concurrency.watch import ClusterWatch, Contact
 from raftify.errors import (
     ConfigError,
@@ -46,6 +50,7 @@ from raftify.errors import (
 from raftify.errors.arguments import check_bool, check_int, seconds
 from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.timeouts import name_timeout
+from raftify.objects.api.upgrading import repeat_while_upgrading, run_through_upgrade
 from raftify.objects.jobs.idempotency import key_header
 from raftify.objects.prefixes import POSITION_QUERY
 from raftify.objects.state.definition import definition_of
@@ -53,7 +58,7 @@ from raftify.objects.state.state import State
 from raftify.objects.state.tables.table import K, Table, TableKey
 from raftify.objects.tracing.spans import may_trace, start_span
 from raftify.objects.watch.change import Change, watched_keys
-from raftify.objects.watch.history import WatchRequest, WatchUpdate
+from raftify.objects.watch.history import WatchRequest, WatchUpdate, watch_request
 from raftify.objects.watch.remote import decode_update, follow_cluster
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient
@@ -129,6 +134,11 @@ class StateCaller(Generic[S]):
         )
         self._origin._connection = (target, session)
 
+    @property
+    def _seconds(self) -> float:
+        """The timeout of a call or a read."""
+        return self._timeout or self._config.proposal_timeout
+
     def _connected(self) -> tuple[Raft | RaftServiceClient, Session]:
         if self._origin._connection is None:
             raise NodeStopped("the node is not running: use it inside its `with` block")
@@ -177,7 +187,8 @@ class StateCaller(Generic[S]):
             CommandFailed: it raised another exception, or exceeded a limit. Nothing has changed.
             ConfigError: an argument is invalid. Nothing was sent.
             Rejected: it had no effect, for example with NoLeader, QuotaExceeded, KeyReused or
-                UnsupportedCommand.
+                UnsupportedCommand. With Upgrading, the cluster has converted its data until the
+                timeout.
             OutcomeUnknown: no result within the timeout, or three leaders failed during the call
                 (with threads, two). The command takes effect once or never.
             LocalApplyPending: it took effect, but not yet on this node. It has the result.
@@ -190,9 +201,19 @@ class StateCaller(Generic[S]):
         _, session = self._origin._connection or self._connected()
         if span := may_trace() and start_span("call", method.label):
             data = span.add_to(data)
+        data = self._key_header + data
+        start = asyncio.get_running_loop().time()
         with span or _NO_SPAN:
             try:
-                result = await session.propose(self._key_header + data, timeout=self._timeout)
+                try:
+                    result = await session.propose(data, timeout=self._timeout)
+                except Upgrading as error:
+                    result = await repeat_while_upgrading(
+                        lambda left: session.propose(data, timeout=left),
+                        error,
+                        start,
+                        self._seconds,
+                    )
             except LocalApplyPending as error:
                 error.result = method.decode_result(error.result)
                 raise
@@ -233,6 +254,8 @@ class StateCaller(Generic[S]):
             ConfigError: an argument is invalid, a method of the class has no @query, or a client
                 got another function.
             NoLeader, DeadlineExceeded: no response within the timeout.
+            Upgrading: until the timeout, the read has used a field or an index that the cluster
+                must first convert or build for the release of the member.
             CodeUnavailable: the member cannot start a child process.
             NodeStopped: the node is not running.
         """
@@ -252,8 +275,14 @@ class StateCaller(Generic[S]):
         data = method.encode_call(args, kwargs)
         if span := may_trace() and start_span("read", method.label):
             data = span.add_to(data)
+        start = asyncio.get_running_loop().time()
         with span or _NO_SPAN:
-            value: R = method.decode_result(await self._query(data))
+            try:
+                result = await self._query(data, self._seconds)
+            except Upgrading as error:
+                attempt = partial(self._query, data)
+                result = await repeat_while_upgrading(attempt, error, start, self._seconds)
+            value: R = method.decode_result(result)
         return value
 
     async def _read_in_span(self, function: Callable[[S], R], name: str) -> R:
@@ -261,18 +290,17 @@ class StateCaller(Generic[S]):
         if span := may_trace() and start_span("read", name):
             function = partial(span.run, function)
         with span or _NO_SPAN:
-            return await self._read_function(function, name)
+            attempt = partial(self._read_function, function, name)
+            return await run_through_upgrade(attempt, self._seconds)
 
-    async def _query(self, data: bytes) -> bytes:
+    async def _query(self, data: bytes, timeout: float) -> bytes:
         """Send an encoded query, and return the encoded result.
 
         A client reads on the leader. A leader whose class cannot read the data answers with
-        ShapeMismatch or Upgrading, and may soon transfer its leadership. So a client repeats the
-        query for two election timeouts, but for at most half of its timeout. `Member` replaces
-        this method.
+        ShapeMismatch, and may soon transfer its leadership. So a client repeats the query for two
+        election timeouts, but for at most half of its timeout. `Member` replaces this method.
         """
         target, _ = self._connected()
-        timeout = self._timeout or self._config.proposal_timeout
         query: Callable[..., Awaitable[bytes]] = target.query
         if isinstance(target, RaftServiceClient):
             query = partial(target.query, can_crash=True)
@@ -283,7 +311,7 @@ class StateCaller(Generic[S]):
         while True:
             try:
                 return await query(data, timeout=remaining)
-            except (ShapeMismatch, Upgrading):
+            except ShapeMismatch:
                 handover = start + min(2 * self._config.election_timeout, timeout / 2) - now()
                 if handover <= 0:
                     raise
@@ -332,7 +360,10 @@ class StateCaller(Generic[S]):
                 The iteration raises NoLeader after `timeout`.
             NodeStopped: the node is not running.
             ChangesLost: during the iteration. The next change is too old, or is from before a
-                restart of the members or a recovery. Read the data again.
+                restart of the members or a recovery. Or an upgrade has converted or dropped a
+                selected field. Read the data again.
+            Upgrading: the cluster has not yet converted a selected field for this release.
+            ShapeMismatch: the cluster has converted a selected field for a later release.
             Overloaded: during the iteration. Each member has 200 watches of this client, or too
                 many of all clients, or has had no room for its responses for several seconds.
         """
@@ -341,13 +372,17 @@ class StateCaller(Generic[S]):
         )
         seconds(timeout, 0)
         target, _ = self._connected()
+        request = watch_request(self._definition, low, high)
         if after is None:
-            now = decode_update(
-                await target.query(POSITION_QUERY, stale=self._is_stale, timeout=self._timeout)
+            query = POSITION_QUERY + msgpack.encode(request)
+            position = await run_through_upgrade(
+                lambda left: target.query(query, stale=self._is_stale, timeout=left), self._seconds
             )
-            request = WatchRequest(low, high, now.revision, now.cluster_uid)
+            now = decode_update(position)
+            request.after = now.revision
+            request.cluster_uid = now.cluster_uid
         else:
-            request = WatchRequest(low, high, min(check_int("after", after), 1 << 63))
+            request.after = min(check_int("after", after), 1 << 63)
         changes = self._changes(self._follow(request))
         return ClusterWatch(changes, self._contact, self._confirm_watches, timeout)
 
@@ -375,7 +410,7 @@ class StateCaller(Generic[S]):
                 for transaction in update.transactions:
                     yield Change(self._definition, transaction)
 
-    async def _read_function(self, function: Callable[[S], R], name: str) -> R:
+    async def _read_function(self, function: Callable[[S], R], name: str, timeout: float) -> R:
         """Refuse a read with a function that has no @query. `Member` runs the function instead."""
         raise ConfigError(
             f"a client cannot send a function: add a method with @query to {self._definition.name}"

@@ -3,9 +3,8 @@
 `MemberService` creates the parts of one start of a member, and gives its handlers to `Raft.serve`:
 
 - A request goes to the leader's `Pipeline`. It is a command, or an operator's request to retry,
-  drop or resume jobs (timers and effects). An operator's request to accept the loss of data in a
-  new release goes to `ShapeSwitch` (`leader/shapes.py`), and one for a page of records, which can
-  show the arguments of jobs, to `Reads`.
+  drop or resume jobs (timers and effects). An operator's request for a page of records, which can
+  show the arguments of jobs, goes to `Reads`.
 - A query goes to `Reads`, on any member. It is a method with @query, or a page of records for a
   tool. With child processes, a second `Reads` runs the methods in them. The query for the current
   revision, at which a watch starts, goes to `ChangeHistory` instead.
@@ -173,7 +172,9 @@ class MemberService:
         )
         self._shapes = self._pipeline.shapes
         self._create_reads(environment, clocks)
-        self.history = ChangeHistory(raft, partial(self._shapes.check_class, ShapeMismatch))
+        self.history = ChangeHistory(
+            raft, definition, partial(self._shapes.check_class, ShapeMismatch)
+        )
         reporting = report_jobs(raft, definition, clocks.time_and_elapsed, self._read_records)
         self._threads.background.add(asyncio.create_task(reporting), "count the jobs")
         raft.serve(
@@ -280,8 +281,8 @@ class MemberService:
         if data == EMPTY_QUERY:
             self.has_data = True
             future.set_result(b"")
-        elif data == POSITION_QUERY:
-            task = asyncio.create_task(self._answer_position(future))
+        elif data.startswith(POSITION_QUERY):
+            task = asyncio.create_task(self._answer_position(data, future))
             self._threads.background.add(task, "answer a query")
             future.add_done_callback(lambda _: task.cancel())
         elif data.startswith(PAGE_PREFIX):
@@ -314,10 +315,10 @@ class MemberService:
             query = ChildQuery(data, max_bytes)
             self._child_reads.start(query, label, limit, future, self._query_error, arguments)
 
-    async def _answer_position(self, future: asyncio.Future[bytes]) -> None:
+    async def _answer_position(self, data: bytes, future: asyncio.Future[bytes]) -> None:
         """Answer with the start of a new watch. This needs a task: after a recovery, it waits."""
         try:
-            position = await self.history.position()
+            position = await self.history.position(data[len(POSITION_QUERY) :])
         except Exception as error:  # noqa: BLE001 - passed to the caller
             if not future.done():
                 future.set_exception(self._query_error(error, "the start of a watch"))
@@ -434,20 +435,19 @@ class Member(StateCaller[S]):
             raise NodeStopped("the node has stopped")
         return service.history.follow(request)
 
-    async def _query(self, data: bytes) -> bytes:
+    async def _query(self, data: bytes, timeout: float) -> bytes:
         self._own_queries.add(id(data))
         try:
-            return await self.raft.query(data, stale=self._is_stale, timeout=self._timeout)
+            return await self.raft.query(data, stale=self._is_stale, timeout=timeout)
         finally:
             self._own_queries.discard(id(data))
 
-    async def _read_function(self, function: Callable[[S], R], name: str) -> R:
+    async def _read_function(self, function: Callable[[S], R], name: str, timeout: float) -> R:
         """Run `function` on this member's state, after a read index unless the read is stale."""
         raft = self.raft
         service = self._origin._service
         definition = self._definition
         assert service is not None
-        timeout = self._timeout or self._config.proposal_timeout
         deadline = Deadline(timeout)
         # `read_index` also waits for the repair of a wrong state, which needs a leader anyway.
         if not self._is_stale or raft.state_machine().is_wrong:

@@ -9,8 +9,9 @@ For example, `pay(10)` with the key "k1" returns 7. A second `pay(10.0)` with "k
 and gets 7, too. `pay(20)` with "k1" gets KeyReused. All callers and commands share the same keys.
 
 After 24 hours, the key counts as new. The clock is the cluster's elapsed time, which advances only
-while a leader exists. A second record for each key is sorted by the time of expiry, so that
-`expire_keys` finds and deletes the old keys. The step `Claim` (`claims.py`) calls it.
+while a leader exists, without the pauses of upgrades (`Head.paused`). A second record for each key
+is sorted by the time of expiry, so that `expire_keys` finds and deletes the old keys. The step
+`Claim` (`claims.py`) calls it.
 
 Invariants:
 
@@ -40,7 +41,7 @@ from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, CommandOutcome, run_command
 from raftify.objects.store.jobs import TIME
-from raftify.objects.store.records import FRAMEWORK, Changes, Reader, after_prefix
+from raftify.objects.store.records import FRAMEWORK, Changes, Reader, after_prefix, read_head
 from raftify.objects.values.equality import call_digests
 from raftify.objects.values.forms.basic import ANY
 from raftify.objects.values.methods import encode_failure, split_call
@@ -79,7 +80,7 @@ class _Answer(Struct, array_like=True):
 
     Attributes:
         digests: the result of `call_digests`. A repetition has at least one of these hashes.
-        expires: in seconds of elapsed time.
+        expires: in seconds of elapsed time without `Head.paused`.
     """
 
     command: str
@@ -120,9 +121,10 @@ def run_with_key(
     except UnsupportedCommand as error:
         return _without_changes(encode_failure(error))
     records: dict[bytes, bytes | None] = {}
+    now = context.elapsed - read_head(view).paused
     if (stored := view.get(_ANSWERS + key)) is not None:
         earlier = _decode_answer(stored)
-        if earlier.expires > context.elapsed:
+        if earlier.expires > now:
             is_repetition = any(map(operator.eq, earlier.digests, digests))
             return _without_changes(earlier.result if is_repetition else _reuse(earlier))
         # The key has expired, but is not deleted yet. The new answer replaces it.
@@ -131,7 +133,7 @@ def run_with_key(
     outcome = run_command(definition, view, call, context)
     if not outcome.is_final:
         return outcome
-    answer = _Answer(outcome.command, digests, outcome.result, context.elapsed + KEY_SECONDS)
+    answer = _Answer(outcome.command, digests, outcome.result, now + KEY_SECONDS)
     large = len(answer.result) if len(answer.result) > _SMALL_RESULT_BYTES else 0
     if not _count_large(view, records, large):
         answer.result, large = _DROPPED, 0
@@ -179,8 +181,9 @@ def _reuse(earlier: _Answer) -> bytes:
 def expire_keys(view: Reader, elapsed: float) -> tuple[Changes, float]:
     """Return the deletions of some expired keys, and the elapsed time for the next call."""
     changes = Changes()
+    paused = read_head(view).paused
     for place, large in islice(view.scan(_EXPIRIES, after_prefix(_EXPIRIES)), _EXPIRY_STEP):
-        expires = TIME.unpack_from(place, len(_EXPIRIES))[0]
+        expires = TIME.unpack_from(place, len(_EXPIRIES))[0] + paused
         due = round(expires + _EXPIRY_DELAY, 6)  # `elapsed` has whole microseconds
         # The oldest key waits for the delay. All other expired keys are then deleted with it.
         if (expires if changes.records else due) > elapsed:

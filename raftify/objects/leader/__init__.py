@@ -8,6 +8,7 @@ watchdog.py    reports a member whose executor completes no job
 clocks.py      the wall clock and the elapsed time of the member
 sessions.py    recognizes a repeated request
 shapes.py      decides whether this member's class may run commands on the stored data
+upgrade_run.py the pause, the progress and the failed attempts of an upgrade
 threads.py     runs the executor on a thread
 
 Each member creates these objects, because it can become leader. Reads also use `clocks.py`,

@@ -168,7 +168,7 @@ class Sessions:
 
     Args:
         view: the records, with the changes of all earlier batches.
-        elapsed: the elapsed time of the cluster, in seconds.
+        elapsed: the elapsed time of the cluster without `Head.paused`, in seconds.
     """
 
     def __init__(self, view: Reader, elapsed: float) -> None:

@@ -19,7 +19,8 @@ Invariants:
 
 - An abandoned thread gets no further work. `ThreadRunner` replaces its executor, too.
 - The snapshot of an abandoned executor is closed, so the file of the store does not grow for it.
-- Each thread that does not end causes at most one leader transfer.
+- Each thread that does not end causes at most one leader transfer. That of an upgrade causes none,
+  because the next leader would run the same step.
 """
 
 from __future__ import annotations
@@ -62,19 +63,26 @@ class Threads:
         self._stuck: dict[InterruptibleExecutor, str] = {}
         self._raft = raft
 
-    def abandon(self, thread: InterruptibleExecutor, problem: str) -> str:
+    def abandon(
+        self, thread: InterruptibleExecutor, problem: str, *, transfers: bool = True
+    ) -> str:
         """Log `problem` with the stack of `thread`, interrupt it, and never use it again.
+
+        Args:
+            transfers: a leader transfers its role if the thread does not end.
 
         Returns:
             The place in the user's code, such as "shop.py:12", or "".
         """
         place = log_stack(problem, TimeoutError(problem), thread.interrupt(Overdue))
         self.abandoned += 1
-        task = asyncio.create_task(self._wait_for_end(thread, problem))
+        task = asyncio.create_task(self._wait_for_end(thread, problem, transfers=transfers))
         self.background.add(task, "wait for an interrupted thread")
         return place
 
-    async def _wait_for_end(self, thread: InterruptibleExecutor, problem: str) -> None:
+    async def _wait_for_end(
+        self, thread: InterruptibleExecutor, problem: str, *, transfers: bool
+    ) -> None:
         """Report an abandoned thread for as long as it stays alive."""
         await asyncio.sleep(_CHECK_INTERVAL)
         if thread.is_alive():
@@ -83,7 +91,7 @@ class Threads:
             self._report()
             # Transfer only once. All members can have such a thread, and the leadership would then
             # never stay anywhere.
-            if raft.is_leader():
+            if transfers and raft.is_leader():
                 with suppress(RaftifyError):
                     await raft.transfer_leader()
             while thread.is_alive():  # noqa: ASYNC110 - a thread has no event for its end
@@ -141,7 +149,8 @@ class ThreadRunner:
         return self._executor.position
 
     def abandon(self, problem: str, request: Request) -> None:
-        request.failure = with_place(request.failure, self._threads.abandon(self._thread, problem))
+        place = self._threads.abandon(self._thread, problem, transfers=not request.label)
+        request.failure = with_place(request.failure, place)
         self._close_reader()
         self._create()
 

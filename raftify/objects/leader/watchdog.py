@@ -17,12 +17,13 @@ remains. So its problem ends after 30 s, and it can lead again.
 
 Invariants:
 
-- The time in which a command runs does not count. `Pipeline` checks the time limit of a command.
+- The time in which a command or a pass of an upgrade runs does not count. `Pipeline` checks their
+  time limits.
 - A job does not count as failed if one of its commands was blamed. Otherwise a caller could move
   the leadership with commands that end their process.
 - The first job that succeeds ends the problem.
 - The seconds are sums of intervals, so a pause of the whole process does not count. Neither does
-  the time with an active debugger, which can also stop outside of a command, as in a migration.
+  the time with an active debugger, which can also stop outside of a command, as in a default.
 """
 
 from __future__ import annotations

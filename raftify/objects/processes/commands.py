@@ -17,7 +17,7 @@ running request is in shared memory, so the runner sets the `failure` of only th
 cancels the future of the job. The pipeline sends all five to a new child. The third one gets
 CommandFailed without running, and the others run. The runner does not check the time limit of a
 command. The pipeline does: it sets `failure` and calls `abandon`, which ends the child. In both
-cases, the child's stack is logged.
+cases, the child's stack is logged. A pass of an upgrade fails in the same way.
 
 Invariants:
 
@@ -263,10 +263,10 @@ class ChildRunner:
             return
         request = requests[position]
         method = self._definition.commands.get(session_and_command(request)[1])
-        label = "a command" if method is None else method.label
+        label = request.label or ("a command" if method is None else method.label)
+        effect = "" if request.label else ", so the command had no effect"
         failure = (
-            f"the process of {label} has ended with {ending.cause}, so the command had no effect. "
-            "See the leader's log"
+            f"the process of {label} has ended with {ending.cause}{effect}. See the leader's log"
         )
         request.failure = with_place(failure, child.log_end(ending, label))
         self._delay = 0.0

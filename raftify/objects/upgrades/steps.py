@@ -84,6 +84,7 @@ class Upgrade:
 
     Args:
         clock: returns seconds, for `limits`.
+        on_pass: gets the index of a pass before each of its steps, and None after the step.
     """
 
     def __init__(
@@ -91,7 +92,9 @@ class Upgrade:
         definition: Definition,
         clock: Callable[[], float] = time.monotonic,
         limits: StepLimits | None = None,
+        on_pass: Callable[[int | None], None] = lambda _number: None,
     ) -> None:
+        self._on_pass = on_pass
         self._definition = definition
         self._clock = clock
         self._limits = limits or LIMITS
@@ -159,7 +162,9 @@ class Upgrade:
         """Run the next step of a pass, and add the new progress to its changes."""
         current = plan.passes[progress.number]
         work = StepWork(view, context, progress.position, self._limits, self._clock)
+        self._on_pass(progress.number)
         current.run(work)
+        self._on_pass(None)
         changes = work.changes
         enlarges = any(changes.records.values())
         done = work.position.done + work.count

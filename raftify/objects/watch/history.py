@@ -15,6 +15,10 @@ exist then, the watch gets ChangesLost.
 A recovery can lose transactions that a watch has seen. So a position also has the unique id of the
 cluster, which a recovery changes. A watch with another id gets ChangesLost.
 
+An upgrade replaces a converted field as a whole. The history keeps only the revision of that, and
+not the records, which would displace all other changes. A watch of this field gets ChangesLost, and
+the others continue. `conversions.py` checks that a new watch has the types of the stored version.
+
 `follow` serves a watch in this process, and `stream` that of a client. `position` returns where a
 new watch begins. The watches unpack the entries on the event loop. They do this in small steps, one
 watch at a time, so that they do not delay the heartbeats. The values stay bytes, which `change.py`
@@ -37,6 +41,7 @@ import asyncio
 from bisect import bisect_right
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
+from functools import lru_cache
 from itertools import takewhile
 from operator import itemgetter
 from threading import Lock
@@ -53,6 +58,7 @@ from raftify.errors import (
     QuotaExceeded,
     UnsupportedCommand,
 )
+from raftify.objects.state.definition import Definition
 from raftify.objects.store.records import (
     END,
     FRAMEWORK,
@@ -64,6 +70,13 @@ from raftify.objects.store.records import (
     after_prefix,
 )
 from raftify.objects.store.replica import Replica
+from raftify.objects.values.shape import Shape
+from raftify.objects.watch.conversions import (
+    check_versions,
+    last_conversion,
+    replaced_fields,
+    selects,
+)
 from raftify.raft.api.raft import Raft
 
 #: Above this size in bytes, the history drops its oldest quarter.
@@ -87,6 +100,8 @@ _RETRY_INTERVAL: Final = 0.1
 _FIRST_FIELD: Final = after_prefix(FRAMEWORK)
 
 _decode_transactions: Final = msgpack.Decoder(list[LoggedTransaction]).decode
+#: Each step of each watch needs the stored shape, which rarely changes.
+_decode_shape: Final = lru_cache(maxsize=2)(Shape.decode)
 
 
 class WatchRequest(Struct, array_like=True, forbid_unknown_fields=True):
@@ -94,12 +109,22 @@ class WatchRequest(Struct, array_like=True, forbid_unknown_fields=True):
 
     Attributes:
         cluster_uid: of the cluster in which `after` was read; empty if it is not known.
+        versions: the version in which the class of the watch has last converted a selected field,
+            and the version of that class. None if the program decodes no record.
     """
 
     low: bytes
     high: bytes
     after: int = 0
     cluster_uid: str = ""
+    versions: tuple[int, int] | None = None
+
+
+def watch_request(definition: Definition, low: bytes, high: bytes) -> WatchRequest:
+    """Return the request for a watch that decodes the records with this class."""
+    version = definition.shape.version
+    converted = last_conversion(definition, low, high, version)
+    return WatchRequest(low, high, versions=(converted, version))
 
 
 class WatchUpdate(Struct, array_like=True):
@@ -131,7 +156,10 @@ class ChangeHistory:
         check_class: raises an error if the records belong to another class than the member's.
     """
 
-    def __init__(self, raft: Raft[Replica], check_class: Callable[[], None]) -> None:
+    def __init__(
+        self, raft: Raft[Replica], definition: Definition, check_class: Callable[[], None]
+    ) -> None:
+        self._definition = definition
         self._check_class = check_class
         self._raft = raft
         self._replica = raft.state_machine()
@@ -143,6 +171,8 @@ class ChangeHistory:
         self._decode_lock = asyncio.Lock()
         self._entries: list[_Recent] = []
         self._bytes = 0
+        #: By the prefix of a field: the last revision in which an upgrade has replaced its records.
+        self._replaced: dict[bytes, int] = {}
         #: Exists while a watch waits, so that `apply` does not wake the event loop otherwise.
         self._changed: asyncio.Event | None = None
         self._has_ended = False
@@ -151,6 +181,8 @@ class ChangeHistory:
             #: The history has the changes after the revision `_start`, up to `_head`.
             self._head = self._replica.head
             self._start = self._head.revision
+            #: The stored shape at `_head`.
+            self._shape = self._replica.shape
 
     def _on_applied(self, previous: Head, entry: ChangeEntry | None) -> None:
         """Add an applied entry, and wake the watches. This runs on the state machine's thread."""
@@ -163,13 +195,21 @@ class ChangeHistory:
             if entry is None or has_other_uid or previous.recoveries != head.recoveries:
                 # A snapshot or a recovery has skipped revisions, so the history begins again.
                 self._entries, self._bytes, self._start = [], 0, head.revision
-            elif visible := [*filter(None, map(_without_framework, entry.transactions))]:
+            elif visible := [*filter(None, map(self._visible, entry.transactions))]:
                 has_ranges = any(each.changes.ranges for each in visible)
                 self._add(_Recent(head.revision, msgpack.encode(visible), has_ranges))
             self._head = head
+            self._shape = self._replica.shape
             changed, self._changed = self._changed, None
         if changed is not None:
             self._loop.call_soon_threadsafe(changed.set)
+
+    def _visible(self, transaction: LoggedTransaction) -> LoggedTransaction | None:
+        """Return the part of a transaction that the history keeps. Note the replaced fields."""
+        if not transaction.command and (prefixes := replaced_fields(transaction.changes)):
+            self._replaced |= dict.fromkeys(prefixes, transaction.revision)
+            return None
+        return _without_framework(transaction)
 
     def _add(self, entry: _Recent) -> None:
         self._entries.append(entry)
@@ -197,16 +237,29 @@ class ChangeHistory:
             changed = self._changed = self._changed or asyncio.Event()
         await changed.wait()
 
-    async def position(self) -> bytes:
+    async def position(self, data: bytes = b"") -> bytes:
         """Return the encoded `WatchUpdate` after which a new watch begins.
 
         After a recovery, wait for the leader's first entry. A position before that entry has the
         old cluster uid, so the watch would get ChangesLost.
+
+        Args:
+            data: the encoded request of the watch, if it should be checked.
         """
         while self._is_before_recovery(head := self._head) and not self._has_ended:
             await self._wait_for_change(head)
+        with self._lock:
+            head = self._head
+            shape = self._shape
         self._check_class()
+        if data:
+            self._check_versions(_decode_request(data), shape)
         return msgpack.encode(WatchUpdate(head.revision, head.cluster_uid))
+
+    def _check_versions(self, request: WatchRequest, shape: bytes | None) -> None:
+        if shape is not None and request.versions is not None:
+            stored = _decode_shape(shape)
+            check_versions(self._definition, stored, request.low, request.high, request.versions)
 
     def _is_before_recovery(self, head: Head) -> bool:
         """Return True if the leader has not yet written its first entry after a recovery."""
@@ -214,10 +267,7 @@ class ChangeHistory:
 
     async def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
         """Like `follow`, with the encoded request and the encoded updates of a client."""
-        try:
-            request = msgpack.decode(data, type=WatchRequest)
-        except (DecodeError, UnicodeError) as error:
-            raise UnsupportedCommand(f"this is not the request of a watch: {error}") from None
+        request = _decode_request(data)
         # The client chooses the sizes, and the request stays in memory. Shorten it: longer bounds
         # select the same keys.
         request.low, request.high = request.low[: len(END)], request.high[: len(END)]
@@ -265,8 +315,11 @@ class ChangeHistory:
         when it yields it, so that no variable keeps it in memory.
         """
         async with self._decode_lock:
-            head, last, entries = self._read(after, request.cluster_uid)
+            with self._lock:
+                head, last, entries = self._read(after, request)
+                shape = self._shape
             self._check_class()
+            self._check_versions(request, shape)
             decoded = [
                 transaction
                 for entry in entries
@@ -290,25 +343,35 @@ class ChangeHistory:
             if self._head.revision < revision:
                 raise _lost(revision, f"the cluster is at {self._head.revision} after a recovery")
 
-    def _read(self, after: int, cluster_uid: str) -> tuple[Head, int, list[_Recent]]:
-        """Return the head, the revision that a step reaches, and the entries of that step.
+    def _read(self, after: int, request: WatchRequest) -> tuple[Head, int, list[_Recent]]:
+        """Return the head, the revision that a step reaches, and its entries. Hold the lock.
 
         Raises:
             ChangesLost: the history does not continue at the revision `after`.
         """
-        with self._lock:
-            head, entries = self._head, self._entries
-            if cluster_uid not in ("", head.cluster_uid):
-                raise _lost(after, "the cluster was recovered or restored since")
-            if after < self._start:
-                raise _lost(after, f"this member has only the changes after {self._start}")
-            first = end = bisect_right(entries, after, key=itemgetter(0))
-            size = 0
-            while end < len(entries) and size < _STEP_BYTES:
-                size += len(entries[end].data)
-                end += 1
-            last = head.revision if end == len(entries) else entries[end - 1].revision
-            return head, last, entries[first:end]
+        head, entries = self._head, self._entries
+        if request.cluster_uid not in ("", head.cluster_uid):
+            raise _lost(after, "the cluster was recovered or restored since")
+        if after < self._start:
+            raise _lost(after, f"this member has only the changes after {self._start}")
+        for prefix, revision in self._replaced.items():
+            if after < revision and selects(request.low, request.high, prefix):
+                name = prefix[:-1].decode(errors="replace")
+                raise _lost(after, f"an upgrade has converted or dropped `{name}` since")
+        first = end = bisect_right(entries, after, key=itemgetter(0))
+        size = 0
+        while end < len(entries) and size < _STEP_BYTES:
+            size += len(entries[end].data)
+            end += 1
+        last = head.revision if end == len(entries) else entries[end - 1].revision
+        return head, last, entries[first:end]
+
+
+def _decode_request(data: bytes) -> WatchRequest:
+    try:
+        return msgpack.decode(data, type=WatchRequest)
+    except (DecodeError, UnicodeError) as error:
+        raise UnsupportedCommand(f"this is not the request of a watch: {error}") from None
 
 
 def _common_prefix(low: bytes, high: bytes) -> bytes:

@@ -16,7 +16,7 @@ Errors are handled in three ways:
   client makes as many attempts in total as it has addresses, and 16 further ones if the first error
   was Overloaded. An attempt that fails with a temporary error now counts, too. If no attempt brings
   an update, the client raises the first error. The same applies to ShapeMismatch, from a member
-  that runs another class.
+  that runs another class, and to Upgrading.
 - Each other error ends the watch at once.
 """
 
@@ -38,6 +38,7 @@ from raftify.errors import (
     Overloaded,
     RaftifyError,
     ShapeMismatch,
+    Upgrading,
     is_retryable,
 )
 from raftify.errors.reasons import ErrorReason
@@ -78,7 +79,7 @@ async def follow_cluster(
                 )
                 backoff, errors = Backoff(random), []
                 yield update
-        except (ChangesLost, Overloaded, ShapeMismatch) as error:
+        except (ChangesLost, Overloaded, ShapeMismatch, Upgrading) as error:
             errors.append(error)
         except RaftifyError as error:
             if error.reason is ErrorReason.OTHER_PROGRAM:

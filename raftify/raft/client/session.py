@@ -31,6 +31,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import copy
 from collections.abc import Awaitable, Callable
 from typing import Final
 
@@ -46,6 +47,7 @@ from raftify.errors import (
     RejectEntry,
     SessionExpired,
     TransportError,
+    Upgrading,
 )
 from raftify.errors.arguments import seconds
 from raftify.errors.debuggers import has_debugged_within
@@ -99,8 +101,9 @@ class Session:
         self._waits_for_debugger = waits_for_debugger
         #: The id from the cluster, or 0 while the session is not registered.
         self._id = 0
-        #: Exists while one call registers the session. The other calls wait for it.
-        self._opening: asyncio.Future[None] | None = None
+        #: Exists while one call registers the session. The other calls wait for it, and share
+        #: its Upgrading. With an attempt for each of them, the last ones would time out.
+        self._opening: asyncio.Future[Upgrading | None] | None = None
         self._next_number = self._lowest_pending = 0
         #: The numbers above `_lowest_pending` whose calls have ended.
         self._finished: set[int] = set()
@@ -241,19 +244,27 @@ class Session:
             done, _ = await asyncio.wait([self._opening], timeout=_time_left(deadline))
             if not done:
                 raise NoLeader("no leader registered the session before the deadline")
+            if refusal := done.pop().result():
+                raise copy.copy(refusal)
         if self._id:
             return
         self._opening = asyncio.get_running_loop().create_future()
+        refusal = None
         try:
             self._id = int.from_bytes(await self._register(deadline))
             # After a fork, both processes would use the same numbers, and get each other's results.
             forbid_after_fork(self, ConfigError(f"this session cannot be used: {FORK_HINT}"))
+        except Upgrading as error:
+            refusal = error
+            raise
         except (OutcomeUnknown, LocalApplyPending) as error:
+            if isinstance(error.__cause__, Upgrading):  # the answer to the last repetition
+                raise error.__cause__ from None
             raise NoLeader(
                 "the session was not registered before the deadline, so the request was not sent"
             ) from error
         finally:
-            self._opening.set_result(None)
+            self._opening.set_result(refusal)
             self._opening = None
 
     async def _register(self, deadline: float) -> bytes:

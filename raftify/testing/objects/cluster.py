@@ -358,9 +358,9 @@ def _program_names(kind: type) -> tuple[str, ...]:
     return definition_of(kind).shape.program_names
 
 
-async def _query_as_client(client: Client[Any], data: bytes) -> bytes:
+async def _query_as_client(client: Client[Any], data: bytes, timeout: float) -> bytes:
     """Refuse a result that a real client could not receive."""
-    result = await StateCaller._query(client, data)
+    result = await StateCaller._query(client, data, timeout)
     if len(result) > max_payload_bytes(client._config.max_grpc_message_bytes):
         raise response_too_large(len(result))
     return result
