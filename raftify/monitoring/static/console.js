@@ -102,6 +102,14 @@ function showJobs(jobs) {
   setText($("jobs"), `Jobs: ${counts.join(", ")}${jobs?.is_paused ? ", paused" : ""}${pauses}`);
 }
 
+function showData(data) {
+  const kept = data?.kept_fields.length ? `; kept for a newer release: ${data.kept_fields.join(", ")}` : "";
+  $("data").hidden = !data;
+  setText($("data"), data ? `Data: version ${data.release.version}, shape ${data.release.shape}${kept}` : "");
+  $("upgrade").hidden = !data?.next_upgrade;
+  setText($("upgrade"), data?.next_upgrade ? `Upgrade: ${data.next_upgrade.text}` : "");
+}
+
 function showMembers({ members, problems }) {
   // The bars omit most of the compacted entries. Otherwise a long history would hide the log.
   const known = members.filter((member) => member.error === null);
@@ -116,6 +124,7 @@ function showMembers({ members, problems }) {
     title: machine(member),
     address: `node ${member.node_id}${machine(member) === member.address ? "" : ` · ${member.address}`}`,
     ...Object.fromEntries(TIMES.map((key) => [key, shortTime(member[key])])),
+    release: member.release ? `release v${member.release.version} ${member.release.shape.slice(0, 8)}` : "",
     data: bytes(member.data_bytes),
     snapshot: duration(member.snapshot_age_seconds),
   })));
@@ -193,6 +202,7 @@ function onMessage({ data }) {
   setText($("security"), SECURITY[status.security] ?? "");
   $("security").hidden = !SECURITY[status.security];
   showJobs(status.jobs);
+  showData(status.data);
   showMembers(status);
   showList("events", events.reverse().map(([at, kind, text]) => ({ kind, text, time: clock(at) })));
   showPlot("throughput", time);

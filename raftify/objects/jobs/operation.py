@@ -17,7 +17,7 @@ It also reports these problems:
 - An operator has paused functions.
 - Timers of a command are paused, because one has hung or crashed (`backoff.py`).
 - There are dead letters.
-- There are late jobs. This problem is not reported while all jobs are paused.
+- There are late jobs. This problem is not reported while all jobs are paused, or in an upgrade.
 - Jobs need a command or an effect that the release of this member lacks. The leader also counts
   the held jobs, which can lack a table or a parameter instead (`releases.py`).
 
@@ -259,7 +259,7 @@ def _publish(replica: Replica, summary: _Summary, *, is_leader: bool) -> None:
     waiting, dead, late, pauses, missing = summary
     causes = dict.fromkeys(pauses.backoffs, PauseCause.FAILURE)
     causes |= dict.fromkeys(pauses.functions, PauseCause.OPERATOR)
-    replica.reported_counts = {
+    replica.job_counts = {
         "jobs_waiting": waiting,
         "jobs_late": late.total(),
         "jobs_dead": dead,
@@ -273,10 +273,11 @@ def _publish(replica: Replica, summary: _Summary, *, is_leader: bool) -> None:
         # An operator can pause the jobs to deploy a correction, which needs a healthy cluster.
         is_warning = bool(name) or pauses.of_all is not PauseCause.RESTORE
         replica.set_problem(Problem(ProblemKind.PAUSED_JOBS, text, is_warning, name=name))
+    is_late = late and not pauses.of_all and not replica.is_upgrading
     latest = max(late, key=late.__getitem__, default="")
     for kind, applies, text in (
         (ProblemKind.DEAD_LETTERS, is_leader and dead, _DEAD.format(dead)),
-        (ProblemKind.LATE_JOBS, late and not pauses.of_all, _LATE.format(late.total(), latest)),
+        (ProblemKind.LATE_JOBS, is_late, _LATE.format(late.total(), latest)),
         (ProblemKind.CODE_OF_JOBS, missing, _MISSING.format(missing)),
     ):
         replica.set_problem(Problem(kind, text if applies else "", is_warning=True))

@@ -34,6 +34,7 @@ from raftify.objects.leader.executor import Batch, Request
 from raftify.objects.leader.shapes import ShapeSwitch
 from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.migrations import RunMigration
+from raftify.objects.upgrades.plan import Plan
 from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Seconds between two log lines with the progress.
@@ -107,20 +108,25 @@ class UpgradeRun:
         """Begin the pause if the upgrade has passes. Return the requests for its next job."""
         plan = self._shapes.plan()
         passes = plan.passes if plan else []
-        if plan is not None and passes and self._start is None:
-            self._start = self._now()
-            self._next_log = self._start + _LOG_SECONDS
-            self._logger.info(
-                "%s the upgrade of the data of version %d, and commands wait for: %s",
-                "continuing" if plan.stored.is_staging else "beginning",
-                plan.stored.version,
-                ", ".join(each.label for each in passes),
-            )
+        if plan is not None and (passes or plan.stored.moves) and self._start is None:
+            self._log_start(plan)
         if passes and self.pause is None:
             self._show("the upgrade for a new release")
         if not self._has_lost_step():
             self._requests = [Request(b"", 0.0, 0.0, label=each.label) for each in passes]
         return self._requests
+
+    def _log_start(self, plan: Plan) -> None:
+        self._start = self._now()
+        self._next_log = self._start + _LOG_SECONDS
+        stored = plan.stored
+        moves = [f"the move of `{name}`" for name in stored.moves]
+        self._logger.info(
+            "%s the upgrade of the data, which has version %d. Commands wait for %s",
+            "continuing" if stored.is_staging or moves else "beginning",
+            stored.version,
+            ", ".join([*moves, *(each.label for each in plan.passes)]),
+        )
 
     def _has_lost_step(self) -> bool:
         return any(request.failure for request in self._requests)

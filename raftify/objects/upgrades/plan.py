@@ -105,6 +105,16 @@ class Plan:
         """The names of the indexes that the passes build."""
         return [each.name for each in self.passes if isinstance(each, BuildIndex)]
 
+    def kept_paths(self) -> list[str]:
+        """Return the stored fields that the class lacks. It must be the active release."""
+        own = self._definition.shape.fields
+        paths = {name for name in self.stored.fields if name not in own}
+        for name, field in self.stored.fields.items():
+            if any(layout.kept for layout in field.value):
+                found = _paths(field.value, 0, name, set())
+                paths |= {path for path, (at, part) in found if part in field.value[at].kept}
+        return sorted(paths)
+
     def digest(self) -> bytes:
         """Return bytes that are equal for plans that stage the same records. Empty: unknown."""
         identities = [each.identity() for each in self.passes]

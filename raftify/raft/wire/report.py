@@ -270,7 +270,8 @@ class NodeReport(Metrics):
         committed_as_leader: number of entries that this node has committed as the leader.
         log_bytes, available_bytes: the size of the log, and the space for further entries. Only
             the storage quota measures them.
-        counts: the `reported_counts` of the state machine. A `State` class reports its jobs here.
+        counts: the `reported_counts` of the state machine. A `State` class reports its jobs and
+            its release here.
         queue: messages and calls that the node has not processed yet.
         latency: for "write" and "read", from a call on this node to its response or error. Also
             for "commit", "apply", "disk_sync", "snapshot" and "send". It is measured only while
