@@ -30,6 +30,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 from copy import deepcopy
+from functools import cached_property
 from hashlib import sha256
 
 from raftify.errors import MalformedMessage, UpgradeRefused
@@ -105,14 +106,15 @@ class Plan:
         """The names of the indexes that the passes build."""
         return [each.name for each in self.passes if isinstance(each, BuildIndex)]
 
+    @cached_property
     def kept_paths(self) -> list[str]:
-        """Return the stored fields that the class lacks. It must be the active release."""
+        """The stored fields that the class lacks. It must be the active release."""
         own = self._definition.shape.fields
         paths = {name for name in self.stored.fields if name not in own}
         for name, field in self.stored.fields.items():
-            if any(layout.kept for layout in field.value):
+            if name in own and (gone := compare_field(name, field, own[name]).gone):
                 found = _paths(field.value, 0, name, set())
-                paths |= {path for path, (at, part) in found if part in field.value[at].kept}
+                paths |= {path for path, member in found if member in gone}
         return sorted(paths)
 
     def digest(self) -> bytes:
