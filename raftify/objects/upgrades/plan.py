@@ -113,7 +113,7 @@ class Plan:
         paths = {name for name in self.stored.fields if name not in own}
         for name, field in self.stored.fields.items():
             if name in own and (gone := compare_field(name, field, own[name]).gone):
-                found = _paths(field.value, 0, name, set())
+                found = member_paths(field.value, 0, name, set())
                 paths |= {path for path, member in found if member in gone}
         return sorted(paths)
 

@@ -40,8 +40,9 @@ def last_conversion(definition: Definition, low: bytes, high: bytes, version: in
             *(path.partition(".")[0] for path in migration._raftify_drops),
         ]
         is_selected = any(selects(low, high, field_prefix(name)) for name in names)
-        if is_selected and migration._raftify_version <= version:
-            return migration._raftify_version
+        target: int = migration._raftify_version
+        if is_selected and target <= version:
+            return target
     return min(version, definition.shape.version - len(definition.migrations))
 
 
