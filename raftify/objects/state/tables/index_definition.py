@@ -303,6 +303,8 @@ def _follow(paths: list[tuple[str, ...]], record: object) -> Parts:
 
 def _trace(function: Callable[[Any], object], place: str) -> Any:
     """Return the result of `function` for a `_Path`, or raise ConfigError."""
+    if isinstance(function, attrgetter):
+        return function(_Path())
     if not inspect.isfunction(function):
         raise _not_only_fields(place)
     for instruction in dis.get_instructions(function):
