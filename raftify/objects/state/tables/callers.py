@@ -49,12 +49,15 @@ def describe_reset(names: set[str], changed: list[Record], cleared: Iterable[Rec
         changed: the records that the command has written or deleted by their keys.
         cleared: the other records of its deleted ranges. They are read only if necessary.
     """
+    replaced: set[str] = set()
     written = Counter[tuple[str, bytes]]()
     for record in changed:
-        if record.exists:
-            values = _values_in(record.field, record.value, names)
-            written.update((name, data) for name, data, _ in values)
-    replaced = {name for name, _ in written}
+        values = _values_in(record.field, record.value, names) if record.exists else ()
+        for name, data, is_default in values:
+            replaced.add(name)
+            # The default of one class can equal the value that another class has just lost.
+            if not is_default:
+                written[name, data] += 1
     if not replaced:
         return None
     for records in (changed, cleared):
