@@ -83,12 +83,14 @@ SIM_core := tests.robustness.simulation.core.core_run --seeds $(SEEDS)
 SIM_start := tests.raft.node.start.lifecycle_run --seeds $(SEEDS)
 SIM_objects := tests.robustness.simulation.objects.cluster_run \
   $(if $(SEED),--seed $(SEED) --trace sim-results/objects-$(SEED).txt,--seeds $(SEEDS))
+SIM_releases := tests.robustness.simulation.objects.release_run \
+  $(if $(SEED),--seed $(SEED) --trace sim-results/releases-$(SEED).txt,--seeds $(SEEDS))
 SIM_coordination := tests.coordination.fault_run --seeds $(SEEDS)
 SIM_mutants := scripts.mutation.run
 
-sim: $(DEV) ## randomized fault runs in virtual time; KIND=full, focused, core, start, objects, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
+sim: $(DEV) ## randomized fault runs in virtual time; KIND=full, focused, core, start, objects, releases, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
 	@mkdir -p sim-results
-	@$(MODULE) $(SIM_$(call choose,KIND,full,full focused core start objects coordination mutants)) $(ARGS)
+	@$(MODULE) $(SIM_$(call choose,KIND,full,full focused core start objects releases coordination mutants)) $(ARGS)
 
 SOAK_all := scripts.soak
 SOAK_chaos := tests.robustness.chaos

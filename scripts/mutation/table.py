@@ -28,6 +28,7 @@ RUNS = {
     "core": "tests.robustness.simulation.core.core_run",
     "start": "tests.raft.node.start.lifecycle_run",
     "objects": "tests.robustness.simulation.objects.cluster_run",
+    "releases": "tests.robustness.simulation.objects.release_run",
     "coordination": "tests.coordination.fault_run",
 }
 

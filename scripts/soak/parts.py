@@ -102,6 +102,7 @@ PARTS = (
     *_seeds("focused", 1, 20, _RUNS),
     *_seeds("start", 2, 18, (*_HELPERS, "tests/raft/node")),
     *_seeds("objects", 4, 15, (*_RUNS, "raftify/objects")),
+    *_seeds("releases", 4, 20, (*_RUNS, "raftify/objects")),
     *_seeds("coordination", 8, 22, (*_HELPERS, "raftify/coordination", "tests/coordination")),
     *_seeds("full", 5, 20, _RUNS),
     _chaos("chaos/3", 22, "--sizes 3 --cycles 400 --power-rounds 0"),
