@@ -100,11 +100,11 @@ soak: $(DEV) $(if $(filter fuzz,$(KIND)),$(VENV)/.installed-fuzz,$(BENCH)) ## al
 	@exec $(MODULE) $(SOAK_$(call choose,KIND,all,all chaos fuzz)) $(ARGS)
 
 # PySyncObj has no wheel, so scripts/setup.sh cannot install it.
-bench: $(BENCH) ## measure speed; NAME=cluster, peers, scale, objects, records, jobs, coordination, snapshots, core, simulation or engine
+bench: $(BENCH) ## measure speed; NAME=cluster, peers, scale, objects, records, upgrades, jobs, coordination, snapshots, core, simulation or engine
 ifneq ($(filter pysyncobj,$(ARGS)),)
 	-@$(MODULE) pip install --quiet --disable-pip-version-check pysyncobj==0.3.17
 endif
-	@$(MODULE) benchmarks.$(call choose,NAME,cluster,cluster peers scale objects records jobs coordination snapshots core simulation engine) $(ARGS)
+	@$(MODULE) benchmarks.$(call choose,NAME,cluster,cluster peers scale objects records upgrades jobs coordination snapshots core simulation engine) $(ARGS)
 
 docs: $(VENV)/.installed-docs ## build the documentation site into build/site; broken links fail the build
 	@$(MODULE) scripts.docs_site

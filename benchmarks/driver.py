@@ -42,12 +42,14 @@ class Cluster:
     """The processes of one system. `acknowledged` is the number of all successful writes."""
 
     def __init__(self, program: Program, children: Children, directory: Path, size: int) -> None:
-        self._program = program
+        #: It applies to the processes that start from now on.
+        self.program = program
         self._children = children
         self._directory = directory
-        self._addresses = [f"127.0.0.1:{p}" for p in free_ports(size * program.ports_per_node)]
+        self.addresses = [f"127.0.0.1:{p}" for p in free_ports(size * program.ports_per_node)]
         self._client: Child | None = None
-        self._term = 0
+        #: The term at the last `find_leader`.
+        self.term = 0
         self.nodes: dict[int, Child] = {}
         self.leader_index = 0
         self.acknowledged = 0
@@ -88,8 +90,11 @@ class Cluster:
         """Return the process that sends the requests: "local" is the leader, else the client."""
         return self.leader if name == "local" else await self.client()
 
+    def data_directory(self, index: int) -> Path:
+        return self._directory / f"node-{index + 1}"
+
     async def start(self, index: int) -> Child:
-        data = self._directory / f"node-{index + 1}"
+        data = self.data_directory(index)
         data.mkdir(mode=0o700, exist_ok=True)
         self.nodes[index] = await self.spawn(data.name, index, str(data))
         return self.nodes[index]
@@ -99,13 +104,13 @@ class Cluster:
 
     def wipe(self, index: int) -> None:
         """Take the data from a node that does not run. A deletion would stall the shared disk."""
-        (self._directory / f"node-{index + 1}").rename(self._directory / f"lost-{index + 1}")
+        self.data_directory(index).rename(self._directory / f"lost-{index + 1}")
 
     async def spawn(self, name: str, index: int, directory: str, *command: str) -> Child:
         """Start a process with a `Setup`. The default command is that of the system."""
-        setup = Setup(index, self._addresses, directory, dict(self._program.options))
+        setup = Setup(index, self.addresses, directory, dict(self.program.options))
         return await self._children.execute(
-            *(command or self._program.command),
+            *(command or self.program.command),
             json.dumps(asdict(setup)),
             log=self._directory / f"{name}.txt",
         )
@@ -134,7 +139,7 @@ class Cluster:
             ),
         )
         self.leader_index = next(i for i, s in zip(self.nodes, states, strict=True) if s["leader"])
-        self._term = states[0]["term"]
+        self.term = states[0]["term"]
 
     async def check(self) -> None:
         """Wait until each running node has applied exactly the acknowledged writes.
@@ -146,8 +151,8 @@ class Cluster:
             f"{self.acknowledged:,} applied writes on each node",
             lambda states: all(s["writes"] >= self.acknowledged for s in states),
         )
-        if not self.allows_elections and any(s["term"] != self._term for s in states):
-            raise InvalidRun(f"the leader of term {self._term} was replaced: {states}")
+        if not self.allows_elections and any(s["term"] != self.term for s in states):
+            raise InvalidRun(f"the leader of term {self.term} was replaced: {states}")
         if any(s["writes"] != self.acknowledged for s in states):
             raise InvalidRun(f"only {self.acknowledged:,} writes were acknowledged: {states}")
 

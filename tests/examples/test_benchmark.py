@@ -252,6 +252,18 @@ async def test_a_million_records_need_little_memory_and_pause_no_write(tmp_path:
 
 @pytest.mark.real
 @pytest.mark.timeout(120)
+@pytest.mark.long
+async def test_measuring_the_costs_of_an_index(tmp_path: Path) -> None:
+    options = ("--quick", "--only", "store", "--results", str(tmp_path))
+    async with program("-m", "benchmarks.upgrades", *options) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    tables = json.loads((tmp_path / "upgrades.json").read_text())["tables"]
+    assert [len(table["rows"]) for table in tables.values()] == [11, 2, 2]
+
+
+@pytest.mark.real
+@pytest.mark.timeout(120)
 async def test_profiling_the_leader(tmp_path: Path) -> None:
     async with program(
         "-m", "benchmarks.cluster", "--quick", "--profile", "64", "--results", str(tmp_path)
