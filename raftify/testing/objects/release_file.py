@@ -38,7 +38,7 @@ from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.keys import FieldLayout, KeyLayout
 
 
-class Release(Struct):
+class RecordedRelease(Struct):
     """What a release stores: the parts of its `Shape`, and the keys of its indexes by identity."""
 
     version: int
@@ -47,7 +47,7 @@ class Release(Struct):
     indexes: dict[str, KeyLayout]
 
     @classmethod
-    def of(cls, definition: Definition) -> Release:
+    def of(cls, definition: Definition) -> RecordedRelease:
         shape = definition.shape
         indexes = {index.identity: index.keys.layout for index in definition.indexes.values()}
         return cls(shape.version, shape.classes, shape.fields, dict(sorted(indexes.items())))
@@ -63,7 +63,7 @@ class _Line(Struct):
 _READABLE: Final = (type(None), bool, int, str)
 
 
-def read_releases(file: Path) -> dict[str, Release]:
+def read_releases(file: Path) -> dict[str, RecordedRelease]:
     """Return the releases by name, in their order. Raise ConfigError for a damaged file."""
     try:
         found = json.loads(file.read_text(encoding="utf-8"))
@@ -75,14 +75,14 @@ def read_releases(file: Path) -> dict[str, Release]:
         ) from None
 
 
-def write_releases(file: Path, releases: dict[str, Release]) -> None:
+def write_releases(file: Path, releases: dict[str, RecordedRelease]) -> None:
     text = _format({name: _release_data(release) for name, release in releases.items()})
     partial = file.with_name(f"{file.name}.partial")
     partial.write_text(text + "\n", encoding="utf-8", newline="\n")
     partial.replace(file)
 
 
-def _release_data(release: Release) -> dict[str, object]:
+def _release_data(release: RecordedRelease) -> dict[str, object]:
     return {
         "version": release.version,
         "classes": _Line(release.classes),
@@ -112,7 +112,7 @@ def _default_data(default: bytes) -> object:
     return {"hex": default.hex(), "shown": show_value(default)}
 
 
-def _read_release(data: Any) -> Release:
+def _read_release(data: Any) -> RecordedRelease:
     """Convert the parsed JSON of one release. Wrong data raises one of several exceptions."""
     fields = {
         name: FieldLayout(
@@ -123,7 +123,7 @@ def _read_release(data: Any) -> Release:
     }
     indexes = convert(data["indexes"], dict[str, KeyLayout])
     classes = convert(data["classes"], list[str])
-    return Release(convert(data["version"], int), classes, fields, indexes)
+    return RecordedRelease(convert(data["version"], int), classes, fields, indexes)
 
 
 def _read_type(data: Any) -> TypeLayout:
