@@ -17,20 +17,49 @@ Invariants:
 - A command fails if a value of a missing name disappears that is not the default, and if the
   command also writes an object with a field of that name. A plain field counts as such an object.
 - So an older caller can create and delete records, and change other fields in place.
+- A parameter that the command only adds to a field, as in `stock.count -= count`, resets nothing.
+  Other names do not connect a parameter with a field, so the guide asks for equal names.
 - The arguments of a stored job are not checked, because no caller could repeat it.
 """
 
 from __future__ import annotations
 
+import dis
+import inspect
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 from typing import Any
 
 from raftify.errors import UnsupportedCommand
 from raftify.objects.state.checks import Record
-from raftify.objects.values.forms.basic import pack
+from raftify.objects.values.forms.basic import layouts_of, pack
+from raftify.objects.values.methods import Method
 from raftify.objects.values.plain import objects_in
 from raftify.objects.values.shape import Field
+
+
+@lru_cache(maxsize=256)
+def increments_of(method: Method) -> frozenset[str]:
+    """Return the stored names of the parameters that are no new values for fields of their names.
+
+    The command changes such a field only with an operator like `+=`. Its result builds on the
+    stored value, so the default of the parameter resets nothing.
+    """
+    updated = set()
+    assigned = set()
+    instructions = [*dis.get_instructions(inspect.unwrap(method.function))]
+    for position, instruction in enumerate(instructions):
+        if instruction.opname == "STORE_ATTR":
+            # `a.x += 1` ends with the operator, SWAP and STORE_ATTR.
+            operator = instructions[position - 2]
+            is_update = operator.opname == "BINARY_OP" and operator.argrepr.endswith("=")
+            (updated if is_update else assigned).add(instruction.argval)
+    updated -= assigned
+    parameters = {each.stored_name for each in method.arguments.attributes if each.name in updated}
+    # An argument can also contain a record with a field of that name.
+    classes = [layout for layout in layouts_of(method.arguments)[1:] if layout.kind == "class"]
+    return frozenset(parameters.difference(*(layout.parts for layout in classes)))
 
 
 def has_name(field: Field, names: set[str]) -> bool:
