@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, OrderedDict, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -81,6 +81,8 @@ class MutableParts:
         is_flat = isinstance(root, FieldsForm) and all(a.form.is_immutable for a in root.attributes)
         #: The number of the mutable objects that a value can have. 2 stands for any higher number.
         self.most = 0 if root.is_immutable else 1 if is_flat else 2
+        #: The `id` of each object to which raftify itself has one more reference, for `is_held`.
+        self.remembered: Container[int] = ()
         self._kinds = _BUILT_IN.copy()
         # A generic class has one form for each of its arguments. A typed dict is a plain dict.
         fields: dict[type, dict[str, None]] = {}
@@ -121,7 +123,7 @@ class MutableParts:
             # All empty tuples are one object.
             if kind is None or (type(value) is tuple and not value):
                 continue
-            count = sys.getrefcount(value)
+            count = sys.getrefcount(value) - (id(value) in self.remembered)
             unused = unused or count
             if count > unused:
                 return True

@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
+from copy import copy
 from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, Final, NamedTuple, Protocol
@@ -245,6 +246,9 @@ class KeptCodec(Codec):
 
     def __init__(self, codec: Codec, members: _Members, values: KeptValues) -> None:
         vars(self).update(vars(codec))
+        # Otherwise an index would compare each decoded record again at each lookup.
+        self.parts = copy(codec.parts)
+        self.parts.remembered = values._origins
         self._members = members
         self._kept_values = values
 
