@@ -12,7 +12,8 @@ Invariants:
 
 - Only a step with one record fails by a check of the transaction.
 - A method that stores fewer records than it gets is refused, unless it has `shrinks=True`.
-  Otherwise two old keys that become one new key would lose a record without an error.
+  Otherwise two old keys that become one new key would lose a record without an error. A record
+  that is stored in two tables counts once.
 - Each failure is logged with its stack. The refusal has the class of an exception and its place,
   but not its text, which can contain the values of a record.
 """
@@ -23,6 +24,7 @@ import copy
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
+from operator import sub
 from typing import Any, Final, NoReturn
 
 from msgspec import structs
@@ -60,8 +62,8 @@ class _Transaction(StateTransaction):
         super().__init__(definition, work.view, work.context, is_read=False)
         self.work = work
         self.key: object = _NO_KEY
-        #: The number of the records that the method has added, if this is its last step.
-        self.stored: int | None = None
+        #: The number of the records that the method has added to each target, in its last step.
+        self.added: list[int] | None = None
         self._owner = owner
 
     def convert(self) -> None:
@@ -181,9 +183,9 @@ class RunEach(RunMigration):
         self._targets = same or [field.name for field in fields]
 
     def run(self, work: StepWork) -> None:
-        stored = self._run_step(work).stored
+        added = self._run_step(work).added
         count = work.position.done + work.count
-        if stored is not None and stored < count:
+        if added is not None and (stored := _arrived(added, count)) < count:
             raise self.refusal(
                 f"it got {count:,} records, but added only {stored:,}. Check whether two keys "
                 "become one. If fewer records are intended, add `shrinks=True` to `each`"
@@ -196,17 +198,18 @@ class RunEach(RunMigration):
             convert(self._plain_value(transaction))
             return
         if not work.position.done and not self._each.shrinks:
-            work.position = structs.replace(work.position, target_size=self._size(transaction))
+            work.position = structs.replace(work.position, target_sizes=self._sizes(transaction))
         for key, value in self._items(transaction):
             transaction.key = key
             convert(key, value)
         if work.next_key is None and not self._each.shrinks:
-            transaction.stored = self._size(transaction) - work.position.target_size
+            transaction.added = [*map(sub, self._sizes(transaction), work.position.target_sizes)]
 
-    def _size(self, transaction: _Transaction) -> int:
-        """Return the number of the records and items in the targets."""
+    def _sizes(self, transaction: _Transaction) -> tuple[int, ...]:
+        """Return the number of the records or items in each target."""
         values = [getattr(transaction.state, name) for name in self._targets]
-        return sum(len(v) for v in values if isinstance(v, Table | dict | list | set | tuple))
+        containers = Table, dict, list, set, tuple
+        return tuple(len(value) if isinstance(value, containers) else 0 for value in values)
 
     def _plain_value(self, transaction: _Transaction) -> Any:
         return self._types.codec.decode(transaction.get(transaction.view, self.source) or b"")
@@ -227,3 +230,15 @@ class RunEach(RunMigration):
         except StorageError as error:
             transaction.failure = error  # a damaged store is no fault of the release
             raise
+
+
+def _arrived(added: list[int], count: int) -> int:
+    """Return how many of `count` records have arrived in targets that have grown by `added`.
+
+    The sum would hide a loss in a split, which stores each record in two targets. So one target
+    must have all records, or some targets must together have exactly their number.
+    """
+    sums = {0}
+    for number in added:
+        sums |= {total + number for total in sums if total + number <= count}
+    return max([*sums, *added])

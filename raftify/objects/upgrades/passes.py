@@ -63,13 +63,13 @@ class Position(Struct, array_like=True, frozen=True):
         key: the stored key of its first record. It is empty in the first step.
         done: the number of the records that earlier steps have visited.
         most: the highest number of records for the step, after a step was too large. 0: none.
-        target_size: the number of the records in the targets of a migration before its first step.
+        target_sizes: the number of the records in each target of a migration before its first step.
     """
 
     key: bytes = b""
     done: int = 0
     most: int = 0
-    target_size: int = 0
+    target_sizes: tuple[int, ...] = ()
 
 
 class StepWork:
