@@ -201,11 +201,18 @@ class CopyField(Pass):
     def run(self, work: StepWork) -> None:
         is_changed = bool(self._fills or self._drops)
         for key, data in work.scan(self.source):
-            work.store(self._target + key, self._changed(data) if is_changed else data)
+            changed = self.changed(data) if is_changed else data
+            if is_changed and len(changed) > MAX_TRANSACTION_BYTES:
+                raise self.refusal(
+                    f"a record exceeds {MAX_TRANSACTION_BYTES >> 20} MiB if it contains the stored "
+                    "defaults. Keep these defaults, or make the record smaller"
+                )
+            work.store(self._target + key, changed)
         if count := work.view.get(COUNT + self.source):
             work.store(COUNT + self._target, count)
 
-    def _changed(self, data: bytes) -> bytes:
+    def changed(self, data: bytes) -> bytes:
+        """Return the copy of a record."""
         plain = unpack(data)
         for position, fields, _ in objects_in(self._layouts, plain):
             for at, name in self._drops:
@@ -214,13 +221,31 @@ class CopyField(Pass):
             for at, name, default in self._fills:
                 if at == position and name not in fields:
                     fields[name] = unpack(default)
-        changed = pack(plain)
-        if len(changed) > MAX_TRANSACTION_BYTES:
-            raise self.refusal(
-                f"a record exceeds {MAX_TRANSACTION_BYTES >> 20} MiB if it contains the stored "
-                "defaults. Keep these defaults, or make the record smaller"
-            )
-        return changed
+        return pack(plain)
+
+
+class CopiedView:
+    """A `Reader` that shows each record as its copy, although `copies` have not run."""
+
+    def __init__(self, below: Reader, copies: list[CopyField]) -> None:
+        self._below = below
+        self._copies = copies
+
+    def get(self, key: bytes, /) -> bytes | None:
+        data = self._below.get(key)
+        return None if data is None else self._copy(key, data)
+
+    def scan(
+        self, low: bytes, high: bytes, /, *, reverse: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        for key, data in self._below.scan(low, high, reverse=reverse):
+            yield key, self._copy(key, data)
+
+    def _copy(self, key: bytes, data: bytes) -> bytes:
+        for each in self._copies:
+            if key.startswith(each.source):
+                return each.changed(data)
+        return data
 
 
 class CheckRollback(Pass):

@@ -37,10 +37,17 @@ from raftify.errors import MalformedMessage, UpgradeRefused
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.tables.index_catalog import next_catalog, prefix_of_entries
-from raftify.objects.store.records import field_prefix
+from raftify.objects.store.records import PartialView, Reader, field_prefix
 from raftify.objects.upgrades.indexes import BuildIndex
 from raftify.objects.upgrades.migrations import RunEach, RunMigration
-from raftify.objects.upgrades.passes import CheckJobs, CheckRollback, CopyField, Pass, StoreDefault
+from raftify.objects.upgrades.passes import (
+    CheckJobs,
+    CheckRollback,
+    CopiedView,
+    CopyField,
+    Pass,
+    StoreDefault,
+)
 from raftify.objects.upgrades.staging import is_staged, staged_prefix
 from raftify.objects.values.codec import unpack
 from raftify.objects.values.comparison import ClassField, compare_field, obstacles
@@ -85,8 +92,13 @@ class Plan:
             self._add_passes()
         except (MalformedMessage, UpgradeRefused) as error:
             self.problems.append(str(error))
-        for name in self.moves:
-            self.blocked[name] = "must first be converted for the release of this member"
+        #: Within a version, a copy only adds stored defaults.
+        self._fills: list[CopyField] = []
+        if self.stored.version == definition.shape.version:
+            self._fills = [each for each in self.passes if isinstance(each, CopyField)]
+        else:
+            for name in self.moves:
+                self.blocked[name] = "must first be converted for the release of this member"
         for name in self.stored.moves:
             self.blocked[name] = "is being replaced by its converted records"
 
@@ -123,6 +135,17 @@ class Plan:
         if None in identities:
             return b""
         return sha256(pack((self._definition.shape.name, identities))).digest()
+
+    def view_for_reads(self, reader: Reader) -> Reader:
+        """Return the records as the class can read them before the switch.
+
+        A read does not wait for a pass that only stores defaults, because that pass may never run.
+        With the default `date.today()`, a member that restarts on the next day needs the pass, but
+        the other members continue to lead without it.
+        """
+        if self._fills:
+            reader = CopiedView(reader, self._fills)
+        return PartialView(reader, self.blocked) if self.blocked else reader
 
     def prefix_of(self, name: str) -> bytes:
         """Return the prefix that the records of a field have after the passes so far."""
