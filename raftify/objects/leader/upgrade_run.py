@@ -82,7 +82,7 @@ class UpgradeRun:
         """
         plan = self._shapes.plan()
         if plan is not None and (plan.stored.is_staging or plan.stored.moves) and not self.pause:
-            self._show("the leader to continue the upgrade")
+            self._show("the leader to continue or discard an unfinished upgrade")
         head = self._replica.head
         if head.attempts < 2 or not self.must_count_attempt():
             return
