@@ -25,6 +25,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import lru_cache, partial
+from itertools import chain
 from typing import Final, NamedTuple
 
 from msgspec import Struct, msgpack, structs
@@ -75,8 +76,10 @@ class Step(NamedTuple):
     @property
     def size(self) -> int:
         """An upper bound for the bytes of the changes in an entry."""
-        pairs = [*self.changes.records.items(), *self.changes.ranges]
-        return sum(len(first) + len(second or b"") + RECORD_BYTES for first, second in pairs)
+        records = self.changes.records
+        ranges = self.changes.ranges
+        parts = chain(records, filter(None, records.values()), *ranges)
+        return sum(map(len, parts)) + RECORD_BYTES * (len(records) + len(ranges))
 
 
 class Upgrade:
