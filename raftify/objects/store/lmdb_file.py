@@ -546,7 +546,7 @@ class _Writer:
 
     def update(self, records: dict[bytes, bytes | None]) -> None:
         if self.pending is not None:
-            records = {self.pending.key_for_write(key): value for key, value in records.items()}
+            records = {self.pending.key_in_file(key): value for key, value in records.items()}
         self._checksums += _update(self._cursor, records)
 
     def delete_range(self, low: bytes, high: bytes) -> None:

@@ -42,9 +42,10 @@ from typing import Final, NamedTuple
 
 from msgspec import Struct, msgpack
 
-from raftify.objects.store.records import FRAMEWORK, MAX_KEY_BYTES
+from raftify.objects.store.records import FRAMEWORK
 
 #: Each prefix is this, followed by a number. So all redirected records are below `FIRST_KEY`.
+#: `MAX_KEY_BYTES` leaves room for these 6 bytes.
 _REDIRECTED: Final = FRAMEWORK + b"\0"
 _NUMBER_BYTES: Final = 4
 _LOW: Final = attrgetter("low")
@@ -84,18 +85,6 @@ class PendingRanges(Struct, array_like=True):
         position = bisect_right(self.redirects, key, key=_HIGH)
         if position < len(self.redirects) and self.redirects[position].low <= key:
             return self.redirects[position].prefix + key
-        return key
-
-    def key_for_write(self, key: bytes) -> bytes:
-        """Like `key_in_file`, but take a key out of the ranges if it is too long for a prefix.
-
-        The caller must then write or delete that key, because it can still have a dead record.
-        """
-        redirected = self.key_in_file(key)
-        if len(redirected) <= MAX_KEY_BYTES:
-            return redirected
-        _cut(self.dead, key, key + b"\0")
-        _cut(self.redirects, key, key + b"\0")
         return key
 
     def parts(self, low: bytes, high: bytes) -> list[FileRange]:
