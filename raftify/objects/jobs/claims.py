@@ -24,8 +24,9 @@ Invariants:
 - A job never starts before its `time` on the leader's wall clock, and none is claimed while it is
   paused. A corrected delay never starts before its end in elapsed time.
 - A periodic command has at most one job, and runs once for any number of missed periods. The next
-  period replaces its dead letter. After unfinished attempts, it does so only after a pause, which
-  doubles with each further one, and the new job ends at its first unfinished attempt.
+  period replaces its held job or its dead letter. After unfinished attempts, it replaces the dead
+  letter only after a pause, which doubles with each further one, and the new job ends at its first
+  unfinished attempt.
 """
 
 from __future__ import annotations
@@ -261,19 +262,26 @@ class Claimer:
                 self._jobs.replace(old, None)
         elif (due := next_time(every, start)) <= now:
             start, old = period_start(every, due, now), self._jobs.get(name)
-            # Skip this period if the last job still waits or runs. The new job replaces a dead
-            # letter, but only after its pause. It inherits the count of the unfinished attempts.
-            if old is None or (old.state is JobState.DEAD and old.retry_at <= self._elapsed):
+            # The new job inherits the unfinished attempts, so that their limits continue to apply.
+            if old is None or self._is_replaceable(old):
                 job = structs.replace(
                     self._origin.new_job(number, due),
                     name=name,
                     command=command,
                     call=self._definition.commands[command].encode_call((), {}),
-                    unfinished=0 if old is None else self._attempts.unfinished(old),
+                    unfinished=0 if old is None else old.unfinished,
+                    lost=() if old is None else self._attempts.lost_terms(old),
                 )
                 self._jobs.replace(old, job)
         interval = 0.0 if isinstance(every, Cron) else every.total_seconds()
         return Period(start, next_time(every, start), cron, interval)
+
+    def _is_replaceable(self, job: JobRecord) -> bool:
+        """Return True if the next period replaces `job`. Otherwise that period is skipped."""
+        if job.state is JobState.DEAD:
+            return job.retry_at <= self._elapsed
+        # A held job has the defaults of another release as arguments. It would block all periods.
+        return job.state is JobState.HELD
 
     def _claim_timers(self, step: Claim, pauses: Pauses, claimed: Claimed) -> None:
         """Begin the attempts of timers that are not paused, or that of one trial."""
@@ -388,8 +396,8 @@ class Claimer:
         Two suspects do not overlap if one has its last attempt, because a crash would not show
         which of the two has caused it. The end of the running job leads to the next `Claim`.
         """
-        # `_begin_attempt` first ends a lost attempt, because that can also end the job.
-        if job.state is not JobState.RUNNING and self._waits_for_voter(job):
+        # `_begin_attempt` first ends a lost attempt, and stores the cause for the operator.
+        if job.error == _NO_SPARE_VOTER and self._waits_for_voter(job):
             claimed.next_elapsed = min(claimed.next_elapsed, self._elapsed + _SPARE_VOTER_INTERVAL)
             return True
         if not self._running_unfinished:
@@ -408,7 +416,8 @@ class Claimer:
             return None
         lost = self._attempts.lost_terms(job)
         is_lost = job.state is JobState.RUNNING and job.term in self._attempts.counted_terms(job)
-        error = "" if job.state is JobState.HELD else job.error
+        has_waited = job.state is JobState.HELD or job.error == _NO_SPARE_VOTER
+        error = "" if has_waited else job.error
         if is_lost:
             error = _STOPPED if job.term in self._jobs.stopped_terms() else _LOST
         if is_lost and self._attempts.unfinished(job) >= MAX_UNFINISHED:

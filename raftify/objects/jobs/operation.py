@@ -103,7 +103,8 @@ _BACKOFFS: Final = (
 _DEAD: Final = "dead letters wait for an operator ({:,}): see `raftify-cli jobs list ADDR`"
 _LATE: Final = (
     f"jobs are more than {_LATE_SECONDS:g} s late (at least {{:,}}), most of them of `{{}}`: check "
-    "the load of the leader, slow timers, and the `concurrency` of the effects"
+    "the load of the leader, slow timers, the `concurrency` of the effects, and the errors in "
+    "`raftify-cli jobs list ADDR`"
 )
 _MISSING: Final = (
     "this release lacks {}. These jobs wait while this member leads: install a release with their "
