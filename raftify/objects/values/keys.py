@@ -408,8 +408,9 @@ def _part_of(declared: Any, place: str) -> _Part:
             return _part_of_named_tuple(hint, (), place)
         if issubclass(hint, Enum) and not issubclass(hint, Flag):
             return _part_of_enum(hint, place)
+    name = hint.__name__ if isinstance(hint, type) else hint
     raise ConfigError(
-        f"{place} has keys of the type {getattr(hint, '__name__', hint)}, which have no stored "
+        f"{place} has keys of the type {name}, which have no stored "
         "order. Use str, bytes, int, bool, float, Decimal, UUID, date, datetime, an enum, or a "
         "tuple of them with a fixed length"
     )

@@ -26,8 +26,9 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
+from enum import Enum
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple, NoReturn, get_args, get_origin
@@ -106,11 +107,17 @@ class _Equals:
 
 
 class _Column(NamedTuple):
-    """A field of the records, at any depth. `hint` is its type without None."""
+    """A field of the records, at any depth.
+
+    Attributes:
+        hint: its type without None.
+        members: those of its enum by value, if the field can hold such a value. Otherwise empty.
+    """
 
     names: tuple[str, ...]
     stored_name: str
     hint: Any
+    members: dict[object, Enum]
 
 
 class IndexDefinition:
@@ -136,7 +143,10 @@ class IndexDefinition:
         self._key_length = len(columns)
         hints: Any = tuple(column.hint for column in columns)
         self.keys = KeyCodec(tuple[hints] if self._is_compound else hints[0], place)
-        self.identity = f"{table.stored_name}({', '.join(each.stored_name for each in columns)})"
+        names = ", ".join(column.stored_name for column in columns)
+        if self._is_compound and len(columns) == 1:
+            names += ","  # a tuple with one item has another layout than that item
+        self.identity = f"{table.stored_name}({names})"
         self._has_condition = declaration.where is not None
         self._wanted: object = None
         if declaration.where is not None:
@@ -146,6 +156,8 @@ class IndexDefinition:
         if self.is_unique:
             self.identity += UNIQUE_SUFFIX
         self.parts_of = _getter([column.names for column in columns])
+        if any(column.members for column in columns):
+            self.parts_of = partial(_with_members, columns, self.parts_of)
 
     def key_of(self, parts: Parts | None) -> bytes | None:
         """Return the encoded key for the `parts` of a record, or None if it has no entry.
@@ -175,7 +187,10 @@ class IndexDefinition:
             raise _not_only_fields(self.place)
         hint = without_none(self.table.codec.hint, self.place)
         stored_names = []
+        holds_values = False
         for name in path._raftify_names:
+            # With this setting, a pydantic model holds the value of an enum instead of its member.
+            holds_values = getattr(hint, "model_config", {}).get("use_enum_values", False)
             hints = attribute_hints(hint, self.place)
             if name not in hints:
                 raise ConfigError(
@@ -186,7 +201,12 @@ class IndexDefinition:
             hint, stored_name = split_alias(hints[name], name, self.place)
             hint = without_none(hint, self.place)
             stored_names.append(stored_name)
-        return _Column(path._raftify_names, ".".join(stored_names), hint)
+        members = {}
+        if holds_values and isinstance(hint, type) and issubclass(hint, Enum):
+            members = {member.value: member for member in hint}
+        if hint in (int | float, int | float | None):
+            hint = float  # it accepts an int, too
+        return _Column(path._raftify_names, ".".join(stored_names), hint, members)
 
     def _condition(self, traced: object) -> tuple[_Column, object]:
         """Return the field that the result of `where` names, and the value that it must have."""
@@ -288,6 +308,14 @@ def _getter(paths: list[tuple[str, ...]]) -> Callable[[Any], Parts]:
     # With at least two names, `attrgetter` returns a tuple. The last item is never used.
     fast = attrgetter(*(path[0] for path in paths), paths[0][0])
     return lambda record: slow(None) if record is None else fast(record)
+
+
+def _with_members(columns: list[_Column], getter: Callable[[Any], Parts], record: object) -> Parts:
+    """Return the parts of `record`, with the member of an enum in place of its value."""
+    return tuple(
+        column.members.get(part, part) if column.members and isinstance(part, Hashable) else part
+        for column, part in zip(columns, getter(record), strict=False)
+    )
 
 
 def _follow(paths: list[tuple[str, ...]], record: object) -> Parts:

@@ -171,6 +171,8 @@ class IndexedTable(Table[K, V]):
     def _entries_of(self, index: IndexDefinition) -> Entries:
         entries = self._entries.get(index.identity)
         if entries is None:
+            # `index` can be a second name for one of `_indexes`.
+            index = next(each for each in self._indexes if each.identity == index.identity)
             entries = Entries(self._scope, index, self._prefix_of(index))
             self._entries[index.identity] = entries
         return entries
