@@ -16,9 +16,12 @@ A savepoint does not undo entries. It restores the records, and the entries foll
 
 `unique` is checked at the end of a command, so two records can swap their keys. An inner command
 is checked at its end, too, for the keys that it has added. So the outer command can catch
-NotUnique, and the savepoint undoes the inner one. If the code refers to more than `_MANY_RECORDS`
-records, this early check skips those that the inner command has not taken from the table. The last
-check still finds each duplicate.
+NotUnique, and the savepoint undoes the inner one.
+
+That check would make a loop of inner commands quadratic if the code refers to many records. So
+above `_MANY_RECORDS`, the start of an inner command *skips* them. A skipped record is compared
+again when it is an argument, when the table returns it, and before a query. A change that is found
+then is not one of the inner command, so only the outermost command checks it.
 
 Invariants:
 
@@ -90,10 +93,16 @@ class IndexedTable(Table[K, V]):
         self._touched: set[bytes] = set()
         #: The mutable records to which the user's code may still refer.
         self._held: set[bytes] = set()
+        #: Like `_held`, but inner commands do not compare them.
+        self._skipped: set[bytes] = set()
+        #: The key of each skipped object by its `id`. An old item costs only a comparison.
+        self._skipped_ids: dict[int, bytes] = {}
         #: The size of `_held` at which `_release` runs next.
         self._max_held = _FEW_RECORDS
         #: The keys that were added to unique indexes, and that are not checked yet.
         self._unchecked: list[tuple[Entries, bytes]] = []
+        #: Like `_unchecked`, for the changes of skipped records.
+        self._deferred: list[tuple[Entries, bytes]] = []
         self._is_cleared = False
         for entries in self._entries.values():
             entries.restart(is_cleared=False)
@@ -101,10 +110,14 @@ class IndexedTable(Table[K, V]):
     def _pack(self, key: object) -> bytes:
         packed = super()._pack(key)
         if packed in self._values:  # a lookup returns this object without a further call
+            if packed in self._skipped:
+                self._catch_up([packed])
             self._touched.add(packed)
         return packed
 
     def _use(self, packed: bytes) -> V:
+        if packed in self._skipped:
+            self._catch_up([packed])
         self._touched.add(packed)
         return super()._use(packed)
 
@@ -165,6 +178,7 @@ class IndexedTable(Table[K, V]):
         self._parts = {}
         self._touched = touched
         self._held = set()
+        self._skipped = set()
         for index in self._indexes:
             self._entries_of(index).restart(is_cleared=is_cleared)
 
@@ -193,29 +207,50 @@ class IndexedTable(Table[K, V]):
 
     def _follow(self) -> None:
         """Make the entries equal to the records that the code can have changed."""
+        if self._skipped:
+            self._catch_up(self._skipped)
+        self._follow_recent()
+
+    def _follow_recent(self) -> None:
+        """Like `_follow`, without the skipped records."""
         if self._touched or self._held:
             self._touched |= self._held
             self._follow_touched()
             if len(self._held) > self._max_held:
                 self._release()
 
-    def _follow_recent(self) -> None:
-        """Like `_follow`, but in a time that does not grow with the records that the code holds."""
-        if len(self._held) > _MANY_RECORDS:
-            self._follow_touched()
-        else:
-            self._follow()
+    def _begin_inner_command(self, arguments: Iterable[object]) -> int:
+        """Follow the changes of the calling command. Return the argument for `_check_unique`."""
+        self._follow_recent()
+        if self._skipped or len(self._held) > _MANY_RECORDS:
+            self._skipped_ids |= {id(self._values[packed]): packed for packed in self._held}
+            self._skipped |= self._held
+            self._held = set()
+            self._catch_up([self._skipped_ids.get(id(value), b"") for value in arguments])
+        return len(self._unchecked)
+
+    def _catch_up(self, keys: Iterable[bytes]) -> None:
+        """Follow the skipped records among `keys`, which the running command has not changed."""
+        found = self._skipped.intersection(keys)
+        start = len(self._unchecked)
+        self._follow_records(found)
+        self._skipped -= found
+        self._deferred += self._unchecked[start:]
+        del self._unchecked[start:]
 
     def _follow_touched(self) -> None:
+        self._follow_records(self._touched)
+        self._touched.clear()
+
+    def _follow_records(self, keys: set[bytes]) -> None:
         is_mutable = not self._field.codec.is_immutable
         # In order, so that equal commands give equal entries of the log, and equal errors.
-        for packed in sorted(self._touched):
+        for packed in sorted(keys):
             self._follow_record(packed)
             if is_mutable and self._values.get(packed, _DELETED) is not _DELETED:
                 self._held.add(packed)
             else:
                 self._held.discard(packed)
-        self._touched.clear()
 
     def _release(self) -> None:
         """Stop comparing the records that the code can reach only through this table."""
@@ -349,14 +384,11 @@ class IndexedTable(Table[K, V]):
 
     def _duplicate(self, entries: Entries, key: bytes) -> list[IndexEntry] | None:
         """Return the entries of two records that have `key` now, or None."""
-        confirmed = None
         while len(found := self._first_two(entries, key)) == 2:
-            if found == confirmed:
+            keys = [*map(self._stored_key, found)]
+            if self._skipped.isdisjoint(keys):
                 return found
-            # `_follow_recent` can have skipped a change of these records.
-            self._touch(map(self._stored_key, found))
-            self._follow_touched()
-            confirmed = found
+            self._catch_up(keys)  # the entry of a skipped record can be old
         return None
 
     def _stored_key(self, entry: IndexEntry) -> bytes:
@@ -371,6 +403,8 @@ class IndexedTable(Table[K, V]):
         """Also pass the changed entries to `add`. Raise NotUnique."""
         self._touched.update(self._values)
         self._follow_touched()
+        self._unchecked += self._deferred
+        self._deferred = []
         self._check_unique()
         super()._collect(add)
         for entries in self._entries.values():
@@ -397,8 +431,7 @@ def call_with_unique_check(
     starts = {}
     for name, table in tables.items():
         if isinstance(table, IndexedTable) and _has_unique(table):
-            table._follow_recent()
-            starts[name] = len(table._unchecked)
+            starts[name] = table._begin_inner_command([*args, *kwargs.values()])
     result = function(*args, **kwargs)
     for name, table in tables.items():
         if isinstance(table, IndexedTable) and _has_unique(table):
