@@ -153,6 +153,8 @@ class IndexDefinition:
             column, self._wanted = self._condition(_trace(declaration.where, place))
             columns.append(column)
             self.identity += f" where {column.stored_name}={self._encode_constant(column).hex()}"
+            if column.members and isinstance(self._wanted, Enum):
+                self.identity += f"/{self._wanted.value!r}"  # the records have this value
         if self.is_unique:
             self.identity += UNIQUE_SUFFIX
         self.parts_of = _getter([column.names for column in columns])
