@@ -53,7 +53,7 @@ from raftify.objects.values.codec import unpack
 from raftify.objects.values.comparison import ClassField, compare_field, obstacles
 from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.keys import FieldLayout
-from raftify.objects.values.plain import objects_in
+from raftify.objects.values.plain import objects_in, positions_in_keys
 from raftify.objects.values.shape import Catalog, Field, Shape
 
 
@@ -244,6 +244,12 @@ class Plan:
                 self.problems.append(
                     f"`{path}` in `drops` is a field of several classes: convert it with `each`"
                 )
+        in_keys = positions_in_keys(self.fields[name].value)
+        for path in sorted({path for path, (at, _) in pairs if path in paths and at in in_keys}):
+            self.problems.append(
+                f"`{path}` in `drops` is a part of the keys of a dict, so two keys could become "
+                "one: convert it with `each`"
+            )
         return members
 
     def _take_source(
