@@ -11,6 +11,12 @@ It also compares the bytecode of the commands and queries, but not that of the f
 call. It refuses other decimal settings, and other values of the globals that the code reads
 (`state/globals.py`).
 
+A default in the class of a record can differ between processes, as `date.today()` does after
+midnight. The member has compared only its defaults with the stored ones, and reports them to the
+other members. So the template adopts them for the records that lack a field. Otherwise these
+records would get another value with each new template. A constructor still uses the template's
+default, which is harmless because a new record contains all its fields.
+
 The member can have more effects than the template, which imports only the module of the class. The
 child of such an effect imports its module. The start fails if that is impossible, or if a command
 imports the effect itself.
@@ -43,6 +49,7 @@ from raftify.objects.state.globals import (
     settings_of_effect,
 )
 from raftify.objects.state.jobs.effects import EFFECTS
+from raftify.objects.values.shape import Shape
 
 
 class ClassCode:
@@ -162,6 +169,23 @@ def load_same_class(
                 "it from a function with `functools.cache`"
             )
     return definition
+
+
+def _with_migrations(definition: Definition) -> list[Definition]:
+    return [definition, *map(definition_of, definition.migrations)]
+
+
+def shapes_of(definition: Definition) -> list[bytes]:
+    """Return the encoded shapes of the class and of its migrations, for `adopt_defaults`."""
+    return [each.shape.encode() for each in _with_migrations(definition)]
+
+
+def adopt_defaults(definition: Definition, shapes: list[bytes]) -> None:
+    """In the template: read the records with the defaults in the member's `shapes_of`."""
+    for each, shape in zip(_with_migrations(definition), map(Shape.decode, shapes), strict=True):
+        for field in each.fields.values():
+            field.codec.adopt_defaults(shape.fields[field.stored_name].value)
+        each.update_shape()
 
 
 class EffectCode(Struct, array_like=True):

@@ -68,7 +68,7 @@ from raftify.errors.failures import log_stack, with_place
 from raftify.errors.tracebacks import build_traceback, from_user_code, parse_stack
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
-from raftify.objects.processes.code import ClassCode, EffectCode
+from raftify.objects.processes.code import ClassCode, EffectCode, shapes_of
 from raftify.objects.processes.logs import SPAN_CPU_SHARE, ChildLogs
 from raftify.objects.processes.memory import memory_limit
 from raftify.objects.state.globals import settings_of
@@ -134,6 +134,7 @@ class Launch(Struct):
 
     Attributes:
         digests: the result of `digests_of` in the member.
+        shapes: the result of `shapes_of` in the member.
         records: `Replica.path`, as bytes.
         settings: the result of `settings_of` in the member.
         memory_limit: the bytes for the member and all its processes.
@@ -144,6 +145,7 @@ class Launch(Struct):
 
     reference: ClassReference
     digests: dict[str, bytes]
+    shapes: list[bytes]
     records: bytes
     settings: dict[str, bytes]
     memory_limit: int
@@ -274,6 +276,7 @@ class Template:
         self._launch = Launch(
             code.reference,
             code.digests,
+            shapes_of(code.definition),
             records,
             settings,
             memory_limit(),

@@ -63,7 +63,7 @@ from raftify.concurrency.event_loop import tune_interpreter
 from raftify.concurrency.subprocesses import load_class
 from raftify.errors.failures import log_failure
 from raftify.objects.processes.channel import blocking_socket, frame, receive
-from raftify.objects.processes.code import check_effects, load_same_class
+from raftify.objects.processes.code import adopt_defaults, check_effects, load_same_class
 from raftify.objects.processes.commands import serve_commands
 from raftify.objects.processes.effects_main import close_connections, serve_effects
 from raftify.objects.processes.logs import forward_logs, mute_logs
@@ -120,6 +120,7 @@ def main(descriptor: int) -> None:
         launch = msgpack.decode(receive(member), type=Launch)
         try:
             definition = load_same_class(launch.reference, launch.digests, launch.settings)
+            adopt_defaults(definition, launch.shapes)
             setup = None if launch.setup is None else load_class(launch.setup)
             check_effects(definition, launch.effects)
         except BaseException as error:  # noqa: BLE001 - a script can also call `sys.exit`

@@ -1,11 +1,13 @@
-"""Releases with a migration that harms its process."""
+"""Releases with a migration that harms its process, or with a default that differs in each one."""
 
 from __future__ import annotations
 
 import ctypes
+import os
 import re
+from dataclasses import dataclass
 
-from raftify import Migration, State, Table, command, each
+from raftify import Migration, State, StoredAs, Table, command, each, query
 
 
 class Counts(State):
@@ -36,3 +38,35 @@ class Crashing(Counts, version=2, migrations=[Crash]):
 
 class Hanging(Counts, version=2, migrations=[HoldGil]):
     pass
+
+
+@dataclass
+class Device:
+    serial: str
+
+
+class Fleet(State):
+    devices: Table[int, Device]
+
+    @command
+    def add(self) -> None:
+        self.devices[1] = Device("a")
+
+
+@dataclass
+class MarkedDevice:
+    serial: str
+    mark: int = os.getpid()  # like `date.today()`, if each process starts on another day
+
+
+@StoredAs("Fleet")
+class MarkedFleet(State):
+    devices: Table[int, MarkedDevice]
+
+    @command
+    def mark_and_template(self) -> tuple[int, int]:
+        return self.devices[1].mark, os.getppid()
+
+    @query
+    def mark(self) -> int:
+        return self.devices[1].mark

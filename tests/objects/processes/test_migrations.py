@@ -1,14 +1,17 @@
-"""A migration that hangs or crashes in the child process only refuses its upgrade."""
+"""Upgrades in the child process: harmful migrations, and defaults that differ from the member's."""
 
 from __future__ import annotations
 
+import os
+import signal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from raftify import Config, Node, UpgradeRefused
-from tests.objects.processes.migrating import Counts, Crashing, Hanging
+from raftify import Config, Node, State, UpgradeRefused
+from tests.objects.processes.migrating import Counts, Crashing, Fleet, Hanging, MarkedFleet
 from tests.support.ports import free_address
 from tests.support.programs import needs_proc
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
@@ -16,21 +19,38 @@ from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 pytestmark = [pytest.mark.real, needs_proc]
 
 
+def node_of(kind: type[State], address: str, directory: Path) -> Node[Any]:
+    """The first releases use threads, because a template needs time to start."""
+    return Node(
+        kind,
+        address=address,
+        cluster=address,
+        data_dir=directory,
+        config=Config(tick_interval=0.01, proposal_timeout=60),
+        subprocess=kind not in (Counts, Fleet),
+    )
+
+
+async def test_each_template_reads_old_records_with_the_default_of_its_member(
+    tmp_path: Path,
+) -> None:
+    address = free_address()
+    async with node_of(Fleet, address, tmp_path) as node:
+        await node.call(Fleet.add)
+    async with node_of(MarkedFleet, address, tmp_path) as node:
+        mark, template = await node.call(MarkedFleet.mark_and_template)
+        assert mark == os.getpid()
+        os.kill(template, signal.SIGKILL)
+        next_template = template
+        while next_template == template:  # the signal can need a moment
+            mark, next_template = await node.call(MarkedFleet.mark_and_template)
+        assert mark == await node.read(MarkedFleet.mark) == os.getpid()
+
+
 async def test_a_harmful_migration_is_refused_and_the_old_release_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    address = free_address()
-
-    def member(kind: type[Counts]) -> Node[Any]:
-        return Node(
-            kind,
-            address=address,
-            cluster=address,
-            data_dir=tmp_path,
-            config=Config(tick_interval=0.01, proposal_timeout=60),
-            subprocess=kind is not Counts,
-        )
-
+    member = partial(node_of, address=free_address(), directory=tmp_path)
     async with member(Counts) as node:
         await node.call(Counts.add, "a")
     async with member(Crashing) as node:
