@@ -19,8 +19,8 @@ Invariants:
 
 - The console changes nothing. A page that sends anything but the answers to pings is disconnected.
 - While 32 pages are open, a further WebSocket is refused with status 503.
-- A problem of the kind `STATE_MACHINE` is sent with a general text, because its own text can quote
-  data.
+- A problem of the kind `STATE_MACHINE` and a refused step of an upgrade are sent with a general
+  text, because their own texts can quote data.
 """
 
 from __future__ import annotations
@@ -37,11 +37,12 @@ from aiohttp import WSMsgType, web
 from msgspec import json
 
 from raftify.monitoring import ANSWER_TIMEOUT
+from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.poller import ClusterPoller
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
 from raftify.raft.transport.http_listener import serve_app
-from raftify.raft.wire.problem import ProblemKind
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Seconds between two messages to a page.
 _SEND_INTERVAL: Final = 0.1
@@ -210,14 +211,7 @@ class _Console:
 async def _message_of(poller: ClusterPoller) -> str:
     """Return the JSON for `console.js`. The page draws its plots from the counters in `sample`."""
     status, observed = await poller.status(), poller.observations
-    for position, problem in enumerate(status.problems):
-        if problem.kind is ProblemKind.STATE_MACHINE:
-            # The original text can quote data in an exception, and the console has no login.
-            text = (
-                f"the state machine of {status.label(problem.node_id)} has failed or is blocked: "
-                "`raftify-cli status` shows the cause"
-            )
-            status.problems[position] = replace(problem, text=text)
+    status.problems = [_without_data(status, problem) for problem in status.problems]
     leader = observed.leader()
     writes = {i: report.latency.get("write") for i, report in observed.reports().items()}
     message = {
@@ -233,6 +227,17 @@ async def _message_of(poller: ClusterPoller) -> str:
         },
     }
     return json.encode(message).decode()
+
+
+def _without_data(status: ClusterStatus, problem: Problem) -> Problem:
+    """Replace a text that can quote an exception or a key, because the console has no login."""
+    if problem.kind is ProblemKind.STATE_MACHINE:
+        text = f"the state machine of {status.label(problem.node_id)} has failed or is blocked"
+    elif problem.kind is ProblemKind.SHAPE and problem.name:
+        text = f"{status.label(problem.node_id)} has refused an upgrade, and no record has changed"
+    else:
+        return problem
+    return replace(problem, text=f"{text}: `raftify-cli status` shows the cause")
 
 
 def _host_of(address: str) -> str:

@@ -45,7 +45,8 @@ class ProblemKind(StrEnum):
     CLOCK = "clock"
 
     # The state machines of replicated objects and of the coordination service report these kinds.
-    #: The member's `State` class cannot use the stored data.
+    #: The member's `State` class cannot use the stored data. The problem has a `Problem.name` only
+    #: if a step of an upgrade was refused. Its text can then have the key of a record.
     SHAPE = "shape"
     #: The leader converts the data for a new release, and commands wait.
     UPGRADE = "upgrade"
