@@ -68,8 +68,9 @@ def index(
         unique: a command raises NotUnique at its end if it has given two records the same key. So
             it can swap two keys. An inner command raises at its own end, and the outer one can
             catch that. A direct change of `Site()` in a test raises at the next call of a method.
-        where: only the records that meet this condition are in the index. It names a `bool`, or
-            compares one field with a constant or None: `lambda u: u.role == Role.ADMIN`.
+        where: only the records that meet this condition are in the index. It names a `bool`, also
+            with `not`, or compares one field with a constant: `lambda u: u.role == Role.ADMIN`.
+            `is` works for None, a bool and a member of an enum.
 
     Raises:
         ConfigError: when the class is defined, if a function does more than that, or if the hint
@@ -227,6 +228,14 @@ class Matches(Generic[IndexKey, K, V]):
 
     def __iter__(self) -> Iterator[tuple[K, V]]:
         return self._records(self._low, self._high)
+
+    def __reversed__(self) -> Iterator[tuple[K, V]]:
+        return self.scan(reverse=True)
+
+    def __len__(self) -> NoReturn:
+        # `list(matches)` calls this, too, and ignores a TypeError. A count would scan the entries
+        # twice, and a `mistake` would fail the command.
+        raise TypeError("the matches of an index have no `len`: write `matches.count()`")
 
     def __bool__(self) -> bool:
         return next(self._records(self._low, self._high, is_loop=False), None) is not None
