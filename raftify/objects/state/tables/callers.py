@@ -6,8 +6,15 @@ field its default, so the command would turn the mail on again. Merging the stor
 new record would be wrong, because the command has computed with the default. So the command fails.
 
 A caller sends each parameter and each field that its release has, also one with its default. So a
-missing name shows an older release (`DIFFERENCES` in `values/forms/classes.py`). Only the name
-connects an argument with a record, because a command can copy the value to another class.
+missing name shows an older release (`DIFFERENCES` in `values/forms/classes.py`). The name connects
+an argument with a record, because a command can copy the value to another class.
+
+A command can also store the value under another name, as in `User(name, phone=phone_number)`. Its
+result does not show the source of a value: `cancel(notify=False)` can set `paid = False`, too. So
+only two kinds of fields are *suspects*: those that an upgrade has added to a class, and those that
+the command assigns in a line that reads a missing name. A suspect counts as missing if the command
+sets it to its own default, or to that of a missing name. This can refuse a harmless call, which is
+better than a lost value.
 
 The check compares all records that the command has changed. So it also finds a record that is
 deleted and then stored again, under any key and in any table.
@@ -18,7 +25,7 @@ Invariants:
   command also writes an object with a field of that name. A plain field counts as such an object.
 - So an older caller can create and delete records, and change other fields in place.
 - A parameter that the command only adds to a field, as in `stock.count -= count`, resets nothing.
-  Other names do not connect a parameter with a field, so the guide asks for equal names.
+- A field is no suspect if the arguments have its name, because the caller has chosen that value.
 - The arguments of a stored job are not checked, because no caller could repeat it.
 """
 
@@ -26,40 +33,93 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple
 
 from raftify.errors import UnsupportedCommand
 from raftify.objects.state.checks import Record
 from raftify.objects.values.forms.basic import layouts_of, pack
 from raftify.objects.values.methods import Method
 from raftify.objects.values.plain import objects_in
-from raftify.objects.values.shape import Field
+from raftify.objects.values.shape import Field, Shape
+
+
+class _Assignments(NamedTuple):
+    """The attributes that the code of a command sets.
+
+    Attributes:
+        increments: those that it changes only with an operator like `+=`. The result builds on the
+            stored value, so a default resets nothing.
+        sources: for each other one, the variables and attributes that its lines read.
+    """
+
+    increments: set[str]
+    sources: dict[str, set[str]]
 
 
 @lru_cache(maxsize=256)
-def increments_of(method: Method) -> frozenset[str]:
-    """Return the stored names of the parameters that are no new values for fields of their names.
-
-    The command changes such a field only with an operator like `+=`. Its result builds on the
-    stored value, so the default of the parameter resets nothing.
-    """
+def _assignments_of(method: Method) -> _Assignments:
     updated = set()
-    assigned = set()
+    sources = defaultdict[str, set[str]](set)
+    read_in_line = defaultdict[int | None, set[str]](set)
     instructions = [*dis.get_instructions(inspect.unwrap(method.function))]
     for position, instruction in enumerate(instructions):
-        if instruction.opname == "STORE_ATTR":
+        name = instruction.argval
+        read = read_in_line[instruction.positions.lineno if instruction.positions else None]
+        if instruction.opname.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_ATTR")):
+            # Since Python 3.13, one instruction can load two variables.
+            read.update(name if type(name) is tuple else [name])
+        elif instruction.opname == "STORE_ATTR":
             # `a.x += 1` ends with the operator, SWAP and STORE_ATTR.
             operator = instructions[position - 2]
-            is_update = operator.opname == "BINARY_OP" and operator.argrepr.endswith("=")
-            (updated if is_update else assigned).add(instruction.argval)
-    updated -= assigned
-    parameters = {each.stored_name for each in method.arguments.attributes if each.name in updated}
+            if operator.opname == "BINARY_OP" and operator.argrepr.endswith("="):
+                updated.add(name)
+            else:
+                sources[name] |= read
+    return _Assignments(updated - sources.keys(), sources)
+
+
+@lru_cache(maxsize=8)
+def _added_names(shape: bytes) -> frozenset[str]:
+    """Return the names of the fields that upgrades have added to the classes of a stored shape."""
+    fields = Shape.decode(shape).fields.values() if shape else ()
+    return frozenset(name for field in fields for layout in field.value for name in layout.added)
+
+
+def names_at_risk(
+    method: Method, missing: set[str], shape: bytes, changed: list[Record]
+) -> set[str]:
+    """Return the stored names of the fields that can have got the default of a missing name.
+
+    Args:
+        missing: the stored names that the arguments lack.
+        shape: the stored shape.
+        changed: the records that the command has written or deleted by their keys.
+    """
+    if not missing:
+        return set()
+    increments, sources = _assignments_of(method)
+    classes = [layout for layout in layouts_of(method.arguments) if layout.kind == "class"]
+    parameters = {p.stored_name for p in method.arguments.attributes if p.name in increments}
     # An argument can also contain a record with a field of that name.
-    classes = [layout for layout in layouts_of(method.arguments)[1:] if layout.kind == "class"]
-    return frozenset(parameters.difference(*(layout.parts for layout in classes)))
+    names = missing - parameters.difference(*(layout.parts for layout in classes[1:]))
+
+    suspects = {name for name, read in sources.items() if not read.isdisjoint(missing)}
+    suspects |= _added_names(shape) - increments
+    suspects.difference_update(*(layout.parts for layout in classes))
+    defaults = {data for each in classes for name, data in each.defaults.items() if name in missing}
+    for record in changed:
+        field = record.field
+        if record.exists and (field.stored_name in suspects or has_name(field, suspects)):
+            new_values = Counter(_values_in(field, record.value, suspects))
+            if record.old is not None:
+                new_values -= Counter(_values_in(field, field.codec.decode(record.old), suspects))
+            names.update(
+                name for name, data, is_default in new_values if is_default or data in defaults
+            )
+    return names
 
 
 def has_name(field: Field, names: set[str]) -> bool:
@@ -74,7 +134,7 @@ def describe_reset(names: set[str], changed: list[Record], cleared: Iterable[Rec
     """Return the problem if a command would reset a value of one of `names`, or None.
 
     Args:
-        names: the stored names that the arguments lack.
+        names: the result of `names_at_risk`.
         changed: the records that the command has written or deleted by their keys.
         cleared: the other records of its deleted ranges. They are read only if necessary.
     """
@@ -98,11 +158,12 @@ def describe_reset(names: set[str], changed: list[Record], cleared: Iterable[Rec
     return None
 
 
-def older_caller(label: str, problem: str) -> UnsupportedCommand:
+def older_caller(label: str, problem: str, missing: set[str]) -> UnsupportedCommand:
     """Return the error for a result of `describe_reset`."""
+    names = ", ".join(f"`{name}`" for name in sorted(missing))
     return UnsupportedCommand(
-        f"{label} had no effect: {problem}, but the release of the caller does not have that name, "
-        "so the caller could not pass its value. Install the release of the members in the caller"
+        f"{label} had no effect: {problem}, but the release of the caller does not have {names}, "
+        "so the caller could not pass a value. Install the release of the members in the caller"
     )
 
 
