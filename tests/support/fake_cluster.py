@@ -232,7 +232,9 @@ class FakeRemote:
     ) -> bool:
         raise NotImplementedError
 
-    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+    async def backup(
+        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
+    ) -> BackupChunk:
         raise NotImplementedError
 
     async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:

@@ -156,7 +156,7 @@ async def _check(
     if not arguments.addresses:
         return await _run_trial(arguments.state, Path(arguments.source), directory), {}
     backup = arguments.keep_backup or directory / "backup"
-    await save_backup(arguments, backup)
+    await save_backup(arguments, backup, is_temporary=not arguments.keep_backup)
     outcome = await _run_trial(arguments.state, backup, directory)
     if outcome.refusal:
         return outcome, {}

@@ -240,12 +240,15 @@ class NodeApi(Protocol):
         """
         ...
 
-    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+    async def backup(
+        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
+    ) -> BackupChunk:
         """Return the next part of a backup file of this node. After an error, begin a new backup.
 
         Args:
             backup_id: the id in the previous part; empty to begin a backup.
             stale: send this node's whole log, and do not ask the leader for later writes.
+            is_temporary: the caller deletes the file, so it does not count for `last_backup_time`.
 
         Raises:
             Rejected: the node may lack acknowledged writes, already sends too many backups, or does

@@ -564,14 +564,16 @@ class ReadStacksResponse(_message.Message):
     def __init__(self, text: _Optional[str] = ...) -> None: ...
 
 class BackupRequest(_message.Message):
-    __slots__ = ("backup_id", "stale", "timeout_ms")
+    __slots__ = ("backup_id", "stale", "timeout_ms", "is_temporary")
     BACKUP_ID_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    IS_TEMPORARY_FIELD_NUMBER: _ClassVar[int]
     backup_id: str
     stale: bool
     timeout_ms: int
-    def __init__(self, backup_id: _Optional[str] = ..., stale: bool = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    is_temporary: bool
+    def __init__(self, backup_id: _Optional[str] = ..., stale: bool = ..., timeout_ms: _Optional[int] = ..., is_temporary: bool = ...) -> None: ...
 
 class BackupResponse(_message.Message):
     __slots__ = ("backup_id", "data", "total_bytes")

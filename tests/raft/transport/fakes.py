@@ -355,7 +355,9 @@ class FakeNode:
         self._called("snapshot_turn", node_id, pause, timeout=timeout)
         return pause is None
 
-    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+    async def backup(
+        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
+    ) -> BackupChunk:
         self._called("backup", backup_id, stale, timeout=timeout)
         return BackupChunk("id", b"part", 9)
 

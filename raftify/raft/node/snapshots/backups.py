@@ -74,8 +74,9 @@ _BATCH_ENTRIES: Final = 2048
 class _Transfer:
     """The bytes of one backup on their way to the caller. At most one chunk waits."""
 
-    def __init__(self, chunk_bytes: int) -> None:
+    def __init__(self, chunk_bytes: int, *, is_temporary: bool) -> None:
         self.id = secrets.token_hex(16)
+        self.is_temporary = is_temporary
         self.chunks: asyncio.Queue[BackupChunk | RaftifyError] = asyncio.Queue()
         self.hash = sha256()
         self.sent_bytes = 0
@@ -116,10 +117,14 @@ class BackupSource:
         self._leader = leader
         self._transfers: dict[str, _Transfer] = {}
 
-    async def read(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
+    async def read(
+        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
+    ) -> BackupChunk:
         """Return the next chunk of a backup. An empty id begins one; see `NodeApi.backup`."""
         deadline = Deadline(timeout)
-        transfer = self._transfers.get(backup_id or await self._begin(deadline, stale=stale))
+        if not backup_id:
+            backup_id = await self._begin(deadline, stale=stale, is_temporary=is_temporary)
+        transfer = self._transfers.get(backup_id)
         if transfer is None:
             raise Rejected(
                 f"the node has restarted, or the backup paused for {_IDLE_SECONDS:g} s: repeat it"
@@ -134,7 +139,7 @@ class BackupSource:
             raise item
         return item
 
-    async def _begin(self, deadline: Deadline, *, stale: bool) -> str:
+    async def _begin(self, deadline: Deadline, *, stale: bool, is_temporary: bool) -> str:
         """Fix the content of a new backup, start the task that sends it, and return its id."""
         context, state, storage = self._context, self._state, self._storage
         await state.check_started()
@@ -164,7 +169,8 @@ class BackupSource:
             snapshot_term=snapshot.metadata.term,
             snapshot=replace(descriptor, membership=state.membership.redacted()),
         )
-        transfer = _Transfer(min(_CHUNK_BYTES, payload_limit(context.config) // 2))
+        chunk_bytes = min(_CHUNK_BYTES, payload_limit(context.config) // 2)
+        transfer = _Transfer(chunk_bytes, is_temporary=is_temporary)
         self._transfers[transfer.id] = transfer
         sending = self._send(transfer, header, snapshot)
         context.background.add(asyncio.create_task(sending), "send a backup")
@@ -266,7 +272,8 @@ class BackupSource:
                 "takes a new one; repeat the backup"
             ) from error
         await transfer.write(transfer.hash.digest())
-        self._state.last_backup_time = self._context.wall_clock()
+        if not transfer.is_temporary:
+            self._state.last_backup_time = self._context.wall_clock()
         self._context.logger.info("sent a backup up to index %d", header.last_index)
 
 

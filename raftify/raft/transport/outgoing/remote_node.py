@@ -231,8 +231,10 @@ class RpcClient(ABC):
         )
         return (await self._call(rpcs.SNAPSHOT_TURN, request, timeout=timeout)).is_granted
 
-    async def backup(self, backup_id: str, *, timeout: float, stale: bool = False) -> BackupChunk:
-        request = pb.BackupRequest(backup_id=backup_id, stale=stale)
+    async def backup(
+        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
+    ) -> BackupChunk:
+        request = pb.BackupRequest(backup_id=backup_id, stale=stale, is_temporary=is_temporary)
         response = await self._call(rpcs.BACKUP, request, timeout=timeout)
         return BackupChunk(response.backup_id, response.data, response.total_bytes)
 

@@ -350,7 +350,9 @@ async def CREATE_SNAPSHOT(
 
 @_rpc("Backup", "proposal_timeout", _ADMIN, is_mutation=False)
 async def BACKUP(node: NodeApi, request: pb.BackupRequest, timeout: float) -> pb.BackupResponse:
-    chunk = await node.backup(request.backup_id, timeout=timeout, stale=request.stale)
+    chunk = await node.backup(
+        request.backup_id, timeout=timeout, stale=request.stale, is_temporary=request.is_temporary
+    )
     return pb.BackupResponse(**asdict(chunk))
 
 
