@@ -4,9 +4,9 @@ It builds the copy on disk (`objects/rebuild.py`), and applies the steps of the 
 to it. So it needs the memory of one step, like a member.
 
 Its arguments are the class, the backup, a directory for the copy, and the time limit of a step in
-seconds. It writes lines of JSON to standard output: `{"step": label}` before each step, and
-`{"step": ""}` after it. The last line is `{"outcome": ...}` or `{"error": text}`. The output of the
-program's code goes to standard error.
+seconds. It writes lines of JSON to standard output: `{"step": label}` before each step of a pass,
+and `{"step": ""}` after it. The last line is `{"outcome": ...}` or `{"error": text}`. The output of
+the program's code goes to standard error.
 
 Invariants:
 
@@ -22,8 +22,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
 from typing import TextIO
@@ -58,7 +57,7 @@ class _Trial:
         self._replica = replica
         self._messages = messages
         self._limit = limit
-        self._upgrade = Upgrade(definition)
+        self._upgrade = Upgrade(definition, on_pass=self._set_pass)
 
     def run(self) -> TrialOutcome:
         if self._replica.shape is None:
@@ -100,21 +99,21 @@ class _Trial:
         now = time.time()
         moment = time_after(head.time, now)
         context = Context(head.revision + 1, moment, head.elapsed, None, now, head.cluster_uid)
-        with (
-            closing(self._replica.reader()) as view,
-            self._time_limit(self._upgrade.next_label(view)),
-        ):
-            return self._upgrade.next_step(view, context, "check-upgrade")
-
-    @contextmanager
-    def _time_limit(self, label: str) -> Iterator[None]:
-        _send(self._messages, "step", label)
-        faulthandler.dump_traceback_later(self._limit, exit=True, file=2)
         try:
-            yield
+            with closing(self._replica.reader()) as view:
+                return self._upgrade.next_step(view, context, "check-upgrade")
         finally:
+            self._set_pass(None)  # a pass that raises does not report its end
+
+    def _set_pass(self, number: int | None) -> None:
+        """Begin the time limit for a step of the pass `number`, or end it with None."""
+        if number is None:
             faulthandler.cancel_dump_traceback_later()
             _send(self._messages, "step", "")
+        else:
+            label = self._upgrade.plan(self._replica.shape).passes[number].label
+            _send(self._messages, "step", label)
+            faulthandler.dump_traceback_later(self._limit, exit=True, file=2)
 
 
 def _send(messages: TextIO, kind: str, value: object) -> None:
@@ -128,6 +127,19 @@ def _load(name: str) -> Definition:
     return definition_of(kind)
 
 
+def run_trial(name: str, source: Path, messages: TextIO, limit: float) -> None:
+    """Try the class `name` on the data in `source`, and write the lines to `messages`."""
+    try:
+        definition = _load(name)
+        with rebuilt_replica(source, None) as replica:
+            outcome = _Trial(definition, replica, messages, limit).run()
+    except (RaftifyError, OSError) as error:
+        _send(messages, "error", str(error))
+    else:
+        sys.stdout.flush()
+        _send(messages, "outcome", asdict(outcome))
+
+
 def main() -> None:
     name, source, directory, limit = sys.argv[1:]
     messages = os.fdopen(os.dup(1), "w", encoding="ascii")
@@ -135,15 +147,7 @@ def main() -> None:
     faulthandler.enable(2)
     tempfile.tempdir = directory
     tune_interpreter()  # as in a member, so that the CPU times are alike
-    try:
-        definition = _load(name)
-        with rebuilt_replica(Path(source), None) as replica:
-            outcome = _Trial(definition, replica, messages, float(limit)).run()
-    except (RaftifyError, OSError) as error:
-        _send(messages, "error", str(error))
-    else:
-        sys.stdout.flush()
-        _send(messages, "outcome", asdict(outcome))
+    run_trial(name, Path(source), messages, float(limit))
 
 
 if __name__ == "__main__":

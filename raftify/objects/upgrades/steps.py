@@ -134,13 +134,6 @@ class Upgrade:
             return self._run_pass(view, context, plan, progress)
         return Step(switch(self._definition, plan), is_switch=bool(plan.stored.fingerprint))
 
-    def next_label(self, view: Reader) -> str:
-        """Return the label of the pass that the stored progress has reached, or "the switch"."""
-        passes = self.plan(view.get(SHAPE)).passes
-        data = view.get(PROGRESS)
-        number = msgpack.decode(data, type=PassProgress).number if data else 0
-        return passes[number].label if number < len(passes) else "the switch"
-
     def next_steps(self, view: Overlay, context: Context, attempt: str) -> list[Step]:
         """Return the steps for one log entry, and add them to `view`; see `next_step`.
 
