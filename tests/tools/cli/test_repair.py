@@ -46,6 +46,15 @@ def log(i: int, **changes: Any) -> LogSummary:
 HEALTHY = node(1) | node(2) | node(3)
 
 
+def with_version(i: int, version: int) -> Nodes:
+    """Return a member of a cluster whose data has version 1. Each other version is refused."""
+    counts = {"data_version": 1, "release_version": version}
+    return node(i, counts=counts, problems=[] if version == 1 else [event("shape", 1)])
+
+
+REFUSED = with_version(1, 2) | with_version(2, 2) | with_version(3, 2)
+
+
 @pytest.fixture
 def run(
     capsys: pytest.CaptureFixture[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -93,6 +102,10 @@ def run(
         (HEALTHY | node(3, running_state="stopping"), "b", "c is stopping"),
         (HEALTHY | node(3, problems=[event("disk", 20)]), "b", "c has a problem with its disk"),
         (HEALTHY | node(3, problems=[event("shape", 1)]), "b", "c has a problem with its shape"),
+        (REFUSED, "b", ""),
+        (REFUSED | with_version(1, 1), "b", ""),
+        (REFUSED | with_version(1, 1), "a", "b has a problem with its shape"),
+        (with_version(1, 2) | with_version(2, 2), "b", "c does not answer"),
         (HEALTHY | node(1, degraded=[HANGING]), "b", "c has a problem with its disk"),
         (HEALTHY | node(3, degraded=[STUCK]), "b", "c has a problem with its state machine"),
         (HEALTHY | node(1, degraded=[HANGING]), "c", ""),
