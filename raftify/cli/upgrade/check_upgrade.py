@@ -73,6 +73,7 @@ class TrialOutcome:
 
     Attributes:
         passes: their labels. Without a pass, the commands do not wait.
+        skipped: see `Plan.skipped`.
         cpu_seconds: of the steps, and of their writes to the copy.
         log_bytes: the size of the steps in the log.
         growth_bytes: the largest growth of the file of the records.
@@ -83,6 +84,7 @@ class TrialOutcome:
     stored_version: int | None = None
     version: int | None = None
     passes: list[str] = field(default_factory=list)
+    skipped: list[str] = field(default_factory=list)
     cpu_seconds: float = 0.0
     log_bytes: int = 0
     growth_bytes: int = 0
@@ -280,6 +282,7 @@ def _describe(state: str, outcome: TrialOutcome, space: dict[str, int | None]) -
     """Return the lines about an upgrade that works."""
     lines = [f"{state} (version {outcome.version}) can follow version {outcome.stored_version}."]
     lines += [f"Pass {number}: {label}" for number, label in enumerate(outcome.passes, 1)]
+    lines += [f"Skipped: {phrase}" for phrase in outcome.skipped]
     if outcome.passes:
         known = [free for free in space.values() if free is not None]
         room = f"; the fullest one has {format_bytes(min(known))} for it" if known else ""

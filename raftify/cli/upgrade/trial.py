@@ -70,6 +70,7 @@ class _Trial:
             return TrialOutcome(str(refusal), outcome.stored_version, outcome.version)
         back = way_back(self._definition, plan)
         outcome.passes = [each.label for each in plan.passes]
+        outcome.skipped = plan.skipped
         outcome.way_back = back.kind
         outcome.way_back_conditions = [*back.conditions]
         outcome.way_back_text = str(back)

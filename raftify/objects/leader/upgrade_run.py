@@ -127,6 +127,8 @@ class UpgradeRun:
             stored.version,
             ", ".join([*moves, *(each.label for each in plan.passes)]),
         )
+        for phrase in plan.skipped:
+            self._logger.warning("%s. That is correct only after skipped releases", phrase)
 
     def _has_lost_step(self) -> bool:
         return any(request.failure for request in self._requests)

@@ -30,8 +30,11 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 from copy import deepcopy
+from difflib import SequenceMatcher
 from functools import cached_property
 from hashlib import sha256
+from itertools import product
+from typing import Final
 
 from raftify.errors import MalformedMessage, UpgradeRefused
 from raftify.objects.state.definition import Definition, definition_of
@@ -55,6 +58,9 @@ from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.plain import objects_in, positions_in_keys
 from raftify.objects.values.shape import Catalog, Field, Shape
+
+#: The number of letters from which a similar name counts as a misspelling.
+_MIN_NAME_LENGTH: Final = 4
 
 
 class Plan:
@@ -117,6 +123,15 @@ class Plan:
     def built_indexes(self) -> list[str]:
         """The names of the indexes that the passes build."""
         return [each.name for each in self.passes if isinstance(each, BuildIndex)]
+
+    @property
+    def skipped(self) -> list[str]:
+        """A phrase for each name in `absent`. A site cannot know whether the name is wrong."""
+        return [
+            f"{kind.__name__} names `{name}`, which this site does not have"
+            for kind, names in self.absent.items()
+            for name in sorted(names)
+        ]
 
     @cached_property
     def kept_paths(self) -> list[str]:
@@ -197,6 +212,7 @@ class Plan:
         methods = [method for method in kind._raftify_methods if method.source in self.fields]
         sources = [self._take_source(kind, method) for method in methods]
         definition = definition_of(kind)
+        self._check_spelling(kind, definition)
         for field in definition.fields.values():
             self._stage_field(field, definition)
         is_for_tests = self._definition.is_for_tests
@@ -207,6 +223,24 @@ class Plan:
         if kind.finish is not Migration.finish:
             finish = RunMigration(kind, kind.finish, self.moves, is_for_tests=is_for_tests)
             self.passes.append(finish)
+
+    def _check_spelling(self, kind: type[Migration], migration: Definition) -> None:
+        """Add a problem if a missing source seems to mean a stored field that `kind` declares.
+
+        That field would keep its old records. If only their meaning changes, such as euros to
+        cents, no comparison of the types finds that.
+        """
+        missing = [
+            each.source for each in kind._raftify_methods if each.source in self.absent[kind]
+        ]
+        for source, field in product(missing, migration.fields.values()):
+            name = field.stored_name
+            if name in self.fields and (source == field.name or _is_misspelling(source, name)):
+                self.problems.append(
+                    f"{kind.__name__} names `{source}` in `each`, but the stored field is "
+                    f"`{name}`. Correct the name. If they are two fields, add a method with "
+                    f'@each("{name}") that copies the data'
+                )
 
     def _has_path(self, path: str) -> bool:
         return path in self.fields or any(
@@ -374,6 +408,19 @@ class Plan:
         if is_staged(prefix):
             self.passes[-1].frees.append(prefix)
             self._staged.remove(prefix)
+
+
+def _is_misspelling(one: str, other: str) -> bool:
+    """Return True if two names differ by one wrong, missing or moved letter.
+
+    Short names, and names such as `users` and `users2`, often belong to different fields.
+    """
+    if min(len(one), len(other)) < _MIN_NAME_LENGTH:
+        return False
+    if [*filter(str.isdigit, one)] != [*filter(str.isdigit, other)]:
+        return False
+    blocks = SequenceMatcher(None, one.lower(), other.lower()).get_matching_blocks()
+    return sum(block.size for block in blocks) >= max(len(one), len(other)) - 1
 
 
 def _remove_members(layouts: list[TypeLayout], members: Collection[ClassField]) -> None:
