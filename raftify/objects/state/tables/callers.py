@@ -10,11 +10,9 @@ missing name shows an older release (`DIFFERENCES` in `values/forms/classes.py`)
 an argument with a record, because a command can copy the value to another class.
 
 A command can also store the value under another name, as in `User(name, phone=phone_number)`. Its
-result does not show the source of a value: `cancel(notify=False)` can set `paid = False`, too. So
-only two kinds of fields are *suspects*: those that an upgrade has added to a class, and those that
-the command assigns in a line that reads a missing name. A suspect counts as missing if the command
-sets it to its own default, or to that of a missing name. This can refuse a harmless call, which is
-better than a lost value.
+changes do not show the source of a value. So if no changed record has a field with a missing name,
+each field counts as missing that the command sets to its own default, or to that of the missing
+name. This can refuse a harmless call, which is better than a lost value.
 
 The check compares all records that the command has changed. So it also finds a record that is
 deleted and then stored again, under any key and in any table.
@@ -24,8 +22,10 @@ Invariants:
 - A command fails if a value of a missing name disappears that is not the default, and if the
   command also writes an object with a field of that name. A plain field counts as such an object.
 - So an older caller can create and delete records, and change other fields in place.
-- A parameter that the command only adds to a field, as in `stock.count -= count`, resets nothing.
-- A field is no suspect if the arguments have its name, because the caller has chosen that value.
+- A parameter resets nothing if the command only tests it or returns it, as in `if notify:`, or adds
+  it to a field, as in `stock.count -= count`.
+- A field does not count as missing if the arguments have its name, because the caller has chosen
+  that value.
 - The arguments of a stored job are not checked, because no caller could repeat it.
 """
 
@@ -33,101 +33,115 @@ from __future__ import annotations
 
 import dis
 import inspect
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftify.errors import UnsupportedCommand
 from raftify.objects.state.checks import Record
 from raftify.objects.values.forms.basic import layouts_of, pack
 from raftify.objects.values.methods import Method
 from raftify.objects.values.plain import objects_in
-from raftify.objects.values.shape import Field, Shape
+from raftify.objects.values.shape import Field
+
+#: The instructions that take the value of a variable, and cannot store it.
+_HARMLESS_USES: Final = ("POP_JUMP", "RETURN_VALUE")
 
 
-class _Assignments(NamedTuple):
-    """The attributes that the code of a command sets.
+class _Uses(NamedTuple):
+    """What the code of a command does with its variables and with attributes.
 
     Attributes:
-        increments: those that it changes only with an operator like `+=`. The result builds on the
-            stored value, so a default resets nothing.
-        sources: for each other one, the variables and attributes that its lines read.
+        increments: the attributes that it changes only with an operator like `+=`. The result
+            builds on the stored value, so a default resets nothing.
+        copied: the variables whose values it can store.
     """
 
     increments: set[str]
-    sources: dict[str, set[str]]
+    copied: set[str]
 
 
 @lru_cache(maxsize=256)
-def _assignments_of(method: Method) -> _Assignments:
+def _uses_of(method: Method) -> _Uses:
+    function = inspect.unwrap(method.function)
     updated = set()
-    sources = defaultdict[str, set[str]](set)
-    read_in_line = defaultdict[int | None, set[str]](set)
-    instructions = [*dis.get_instructions(inspect.unwrap(method.function))]
+    assigned = set()
+    # An inner function can do anything with a variable.
+    copied = set(function.__code__.co_cellvars)
+    # Since Python 3.13, TO_BOOL stands between a variable and the instruction that uses it.
+    instructions = [each for each in dis.get_instructions(function) if each.opname != "TO_BOOL"]
     for position, instruction in enumerate(instructions):
         name = instruction.argval
-        read = read_in_line[instruction.positions.lineno if instruction.positions else None]
-        if instruction.opname.startswith(("LOAD_FAST", "LOAD_DEREF", "LOAD_ATTR")):
-            # Since Python 3.13, one instruction can load two variables.
-            read.update(name if type(name) is tuple else [name])
+        if "LOAD_FAST" in instruction.opname:
+            # Since Python 3.13, one instruction can use two variables.
+            *first, last = name if type(name) is tuple else [name]
+            copied.update(first)
+            user = instructions[position + 1]
+            if not (user.opname.startswith(_HARMLESS_USES) or _is_in_place(user)):
+                copied.add(last)
         elif instruction.opname == "STORE_ATTR":
             # `a.x += 1` ends with the operator, SWAP and STORE_ATTR.
-            operator = instructions[position - 2]
-            if operator.opname == "BINARY_OP" and operator.argrepr.endswith("="):
-                updated.add(name)
-            else:
-                sources[name] |= read
-    return _Assignments(updated - sources.keys(), sources)
+            (updated if _is_in_place(instructions[position - 2]) else assigned).add(name)
+    return _Uses(updated - assigned, copied)
 
 
-@lru_cache(maxsize=8)
-def _added_names(shape: bytes) -> frozenset[str]:
-    """Return the names of the fields that upgrades have added to the classes of a stored shape."""
-    fields = Shape.decode(shape).fields.values() if shape else ()
-    return frozenset(name for field in fields for layout in field.value for name in layout.added)
+def _is_in_place(instruction: dis.Instruction) -> bool:
+    """Return True for an operator like `+=`."""
+    return instruction.opname == "BINARY_OP" and instruction.argrepr.endswith("=")
 
 
-def names_at_risk(
-    method: Method, missing: set[str], shape: bytes, changed: list[Record]
-) -> set[str]:
+def names_at_risk(method: Method, missing: set[str], changed: list[Record]) -> set[str]:
     """Return the stored names of the fields that can have got the default of a missing name.
 
     Args:
         missing: the stored names that the arguments lack.
-        shape: the stored shape.
         changed: the records that the command has written or deleted by their keys.
     """
     if not missing:
         return set()
-    increments, sources = _assignments_of(method)
+    increments, copied = _uses_of(method)
+    parameters = method.arguments.attributes
     classes = [layout for layout in layouts_of(method.arguments) if layout.kind == "class"]
-    parameters = {p.stored_name for p in method.arguments.attributes if p.name in increments}
-    # An argument can also contain a record with a field of that name.
-    names = missing - parameters.difference(*(layout.parts for layout in classes[1:]))
+    # An argument can contain a record with a field that has the name of a parameter.
+    in_arguments = {name for layout in classes[1:] for name in layout.parts}
+    added = {each.stored_name for each in parameters if each.name in increments}
+    names = missing - (added - in_arguments)
 
-    suspects = {name for name, read in sources.items() if not read.isdisjoint(missing)}
-    suspects |= _added_names(shape) - increments
-    suspects.difference_update(*(layout.parts for layout in classes))
-    defaults = {data for each in classes for name, data in each.defaults.items() if name in missing}
-    for record in changed:
-        field = record.field
-        if record.exists and (field.stored_name in suspects or has_name(field, suspects)):
-            new_values = Counter(_values_in(field, record.value, suspects))
-            if record.old is not None:
-                new_values -= Counter(_values_in(field, field.codec.decode(record.old), suspects))
+    written = [record for record in changed if record.exists]
+    fields = {name for record in written for name in _names_in(record.field)}
+    harmless = {each.stored_name for each in parameters if each.name not in copied}
+    renamed = missing - fields - (harmless - in_arguments)
+    if renamed:
+        defaults = {each.defaults.get(name) for each in classes for name in renamed}
+        suspects = fields.difference(increments, *(layout.parts for layout in classes))
+        for record in written:
+            new_values = _new_values(record, suspects)
             names.update(
                 name for name, data, is_default in new_values if is_default or data in defaults
             )
     return names
 
 
+def _names_in(field: Field) -> set[str]:
+    """Return the names of the fields of the classes in `field`, and that of a plain field."""
+    classes = (layout for layout in field.codec.layouts if layout.kind == "class")
+    names = {name for layout in classes for name in layout.parts}
+    return names if field.key else {*names, field.stored_name}
+
+
+def _new_values(record: Record, names: set[str]) -> Iterable[tuple[str, bytes, bool]]:
+    """Return the results of `_values_in` that `record` did not have before the command."""
+    field = record.field
+    values = Counter(_values_in(field, record.value, names))
+    if record.old is not None:
+        values -= Counter(_values_in(field, field.codec.decode(record.old), names))
+    return values
+
+
 def has_name(field: Field, names: set[str]) -> bool:
-    """Return True if a class in the records of `field` has a field with one of `names`."""
-    return any(
-        layout.kind == "class" and not names.isdisjoint(layout.parts)
-        for layout in field.codec.layouts
-    )
+    """Return True if the records of `field` can have a value with one of `names`."""
+    return not names.isdisjoint(_names_in(field))
 
 
 def describe_reset(names: set[str], changed: list[Record], cleared: Iterable[Record]) -> str | None:
@@ -179,7 +193,7 @@ def newer_caller(label: str, name: str) -> UnsupportedCommand:
 def _stored_values(record: Record, names: set[str]) -> Iterator[tuple[str, bytes]]:
     """Yield the values of `names` that `record` had before the command, except for defaults."""
     field = record.field
-    if record.old is not None and (field.stored_name in names or has_name(field, names)):
+    if record.old is not None and has_name(field, names):
         # The stored bytes can come from another release, and would differ for an equal value.
         for name, data, is_default in _values_in(field, field.codec.decode(record.old), names):
             if not is_default:
