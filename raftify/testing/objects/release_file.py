@@ -78,6 +78,7 @@ def read_releases(file: Path) -> dict[str, RecordedRelease]:
 def write_releases(file: Path, releases: dict[str, RecordedRelease]) -> None:
     text = _format({name: _release_data(release) for name, release in releases.items()})
     partial = file.with_name(f"{file.name}.partial")
+    file.parent.mkdir(parents=True, exist_ok=True)
     partial.write_text(text + "\n", encoding="utf-8", newline="\n")
     partial.replace(file)
 
