@@ -197,7 +197,7 @@ class StateCaller(Generic[S]):
         method = self._definition.method_of(command)
         if method is None or method.kind != "command":
             raise self._not_a_command(command)
-        data = method.encode_call(args, kwargs)
+        data = method.encode_request(args, kwargs)
         _, session = self._origin._connection or self._connected()
         if span := may_trace() and start_span("call", method.label):
             data = span.add_to(data)
@@ -272,7 +272,7 @@ class StateCaller(Generic[S]):
             return await self._read_in_span(lambda state: query(state, *args, **kwargs), name)
         if method.kind == "command":
             raise ConfigError(f"{method.label} is a command: use `call`")
-        data = method.encode_call(args, kwargs)
+        data = method.encode_request(args, kwargs)
         if span := may_trace() and start_span("read", method.label):
             data = span.add_to(data)
         start = asyncio.get_running_loop().time()

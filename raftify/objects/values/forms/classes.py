@@ -74,9 +74,11 @@ UNSET: Final = 0
 #: Another such key. It lists the fields of an argument that have their default. A leader that lacks
 #: one of these fields can ignore it.
 IGNORABLE: Final = 1
-#: Another such key. It lists the optional keys that a typed dict in an argument does not contain. A
-#: missing key that is not listed is unknown to the caller's release.
+#: Another such key. It lists the optional keys that a typed dict in an argument or a result does
+#: not contain. A missing key that is not listed is unknown to the writer's release.
 ABSENT: Final = None
+#: A key of the map with all arguments: the version of the caller's class, unless it is 1.
+VERSION: Final = 2
 #: The name of the field for the extra values of a model.
 EXTRA: Final = "__pydantic_extra__"
 
@@ -327,7 +329,7 @@ class TypedDictForm(FieldsForm):
         ordered: dict[str | None, Any] = {
             name: plain[name] for name in map(self._stored_names.__getitem__, value)
         }
-        if self.purpose is Purpose.ARGUMENT and len(ordered) < len(self.attributes):
+        if self.purpose is not Purpose.RECORD and len(ordered) < len(self.attributes):
             ordered[ABSENT] = sorted(self._python_names.keys() - ordered.keys())
         return ordered
 
@@ -542,6 +544,12 @@ def listed(plain: dict[Any, Any], key: int | None) -> Iterable[str]:
     """Return the names under a key such as `UNSET`. Invalid data from a caller gives no names."""
     names = plain.get(key)
     return {name for name in names if type(name) is str} if type(names) is list else ()
+
+
+def pop_version(arguments: Any) -> int:
+    """Remove `VERSION` from the plain data of the arguments, which can be invalid. Return it."""
+    version = arguments.pop(VERSION, 1) if type(arguments) is dict else 1
+    return version if type(version) is int else 1
 
 
 def _has_default(attribute: Attribute, plain: dict[Any, Any]) -> bool:

@@ -44,8 +44,9 @@ class Extension(IntEnum):
     PAIRS = 13
     #: The first item of an array: the `maxlen` of a deque.
     MAXLEN = 14
-    #: The first of two items of an array that is a result: the names of withheld values.
-    WITHHELD = 15
+    #: The first of two items of an array that is a result: the version of the member's class, and
+    #: the names of withheld values.
+    RELEASE = 15
 
 
 class Conversion(NamedTuple):
