@@ -10,7 +10,7 @@ from datetime import timedelta
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from raftify.errors import CommandFailed, ConfigError, QueryFailed, UnsupportedCommand
+from raftify.errors import CommandFailed, ConfigError, NotUnique, QueryFailed, UnsupportedCommand
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import S
 from raftify.objects.state.transaction import run_function
@@ -48,8 +48,11 @@ _IMPORTS: Final = {
     r"\bIPv[46]Address\(": "from ipaddress import IPv4Address, IPv6Address",
     r"pytest\.raises": "import pytest",
     r"\bEffectFailure\(": "from raftify import EffectFailure",
+    r"\bNotUnique\)": "from raftify import NotUnique",
     r"\bClock\(": "from raftify.testing import Clock",
 }
+#: The errors with which raftify itself fails a method.
+_FAILURES: Final = (CommandFailed, QueryFailed, ConfigError, UnsupportedCommand)
 
 
 class _Call(NamedTuple):
@@ -170,9 +173,10 @@ class _Run:
         self.lines.append(f"{step.variable} = {code}")
         try:
             self.results[step.variable] = getattr(self.state, method.name)(*args, **kwargs)
-        except (CommandFailed, QueryFailed, ConfigError, UnsupportedCommand) as error:
-            raise _Finding(f"{method.name} failed", str(error), self) from error
         except (Exception, SystemExit) as error:
+            # NotUnique is the only one of these failures that `raises` can declare as an answer.
+            if isinstance(error, _FAILURES) and not isinstance(error, NotUnique):
+                raise _Finding(f"{method.name} failed", str(error), self) from error
             name = type(error).__name__
             if not isinstance(error, method.raises):
                 message = (
