@@ -67,7 +67,9 @@ class _Trial:
         try:
             self._run_steps(outcome)
         except UpgradeRefused as refusal:
-            return TrialOutcome(str(refusal), outcome.stored_version, outcome.version)
+            # The notes have records. A member hides them, but this user has the whole backup.
+            text = ". ".join([str(refusal), *getattr(refusal, "__notes__", ())])
+            return TrialOutcome(text, outcome.stored_version, outcome.version)
         back = way_back(self._definition, plan)
         outcome.passes = [each.label for each in plan.passes]
         outcome.skipped = plan.skipped

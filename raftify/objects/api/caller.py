@@ -256,6 +256,7 @@ class StateCaller(Generic[S]):
             NoLeader, DeadlineExceeded: no response within the timeout.
             Upgrading: until the timeout, the read has used a field or an index that the cluster
                 must first convert or build for the release of the member.
+            UpgradeRefused: instead of Upgrading, if the member leads and has refused that upgrade.
             CodeUnavailable: the member cannot start a child process.
             NodeStopped: the node is not running.
         """

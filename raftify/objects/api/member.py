@@ -53,6 +53,7 @@ from raftify.errors import (
     ShapeMismatch,
     StorageError,
     UnsupportedCommand,
+    Upgrading,
 )
 from raftify.errors.debuggers import DebuggableTimeout
 from raftify.errors.timeouts import timed_out
@@ -337,7 +338,9 @@ class MemberService:
         return failure
 
     def _read_error(self, error: Exception, label: str) -> Exception:
-        """Return NodeStopped if the stop of the node has closed the store, or else `error`."""
+        """Return `error`, or its cause if that is a refused upgrade or the stop of the node."""
+        if isinstance(error, Upgrading):
+            return self._shapes.refused_step() or error
         if not isinstance(error, StorageError):
             return error
         if self._raft.metrics().running_state is RunningState.RUNNING:

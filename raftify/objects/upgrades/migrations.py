@@ -13,7 +13,7 @@ Invariants:
 - Only a step with one record fails by a check of the transaction.
 - A method that stores fewer records than it gets is refused, unless it has `shrinks=True`.
   Otherwise two old keys that become one new key would lose a record without an error. A record
-  that is stored in two tables counts once.
+  that is stored in two tables counts once. The refusal names the first key that has added none.
 - Each failure is logged with its stack. The refusal has the class of an exception and its place,
   but not its text, which can contain the values of a record.
 """
@@ -83,6 +83,9 @@ class RunMigration(Pass):
     Args:
         prefixes: the staged prefix of each field of the migration, by stored name.
         is_for_tests: see `Definition.for_tests`.
+
+    Attributes:
+        is_source_converted: an earlier migration of the plan can have written the source.
     """
 
     def __init__(
@@ -96,6 +99,7 @@ class RunMigration(Pass):
     ) -> None:
         super().__init__(f"the migration {kind.__name__}.{function.__name__}", source)
         self.function = function
+        self.is_source_converted = False
         self._kind = kind
         self._definition = copy.copy(definition_of(kind))
         self._definition.is_for_tests = is_for_tests
@@ -152,12 +156,25 @@ class RunMigration(Pass):
         """Log the exception of a step, and return its refusal."""
         key = "" if transaction.key is _NO_KEY else short_repr(transaction.key)
         if error is transaction.failure:
-            refusal = self.refusal(str(error), key)
+            advice = f". {self._record_advice()}" if key else ""
+            refusal = self.refusal(f"{error}{advice}", key)
             log_failure(self.label, error, str(refusal), self.function)
             return refusal
         place = log_failure(self.label, error, "", self.function)
         problem = with_place(f"it raised {type(error).__name__}", place)
-        return self.refusal(f"{problem}, and the log has the stack", key)
+        advice = self._record_advice() if key else "Ship a corrected migration"
+        return self.refusal(f"{problem}, and the log has the stack. {advice}", key)
+
+    def _record_advice(self) -> str:
+        """Return what to do about the record at the key of a refusal."""
+        if self.is_source_converted:
+            version = self._kind._raftify_version - 1
+            return (
+                "An earlier migration has written that key, so a stored record with it can be "
+                f"another one. First install a release with version {version}, and correct the "
+                "record there. Or ship a corrected migration"
+            )
+        return "Correct that record with the release that ran last, or ship a corrected migration"
 
 
 class RunEach(RunMigration):
@@ -186,10 +203,16 @@ class RunEach(RunMigration):
         added = self._run_step(work).added
         count = work.position.done + work.count
         if added is not None and (stored := _arrived(added, count)) < count:
-            raise self.refusal(
-                f"it got {count:,} records, but added only {stored:,}. Check whether two keys "
-                "become one. If fewer records are intended, add `shrinks=True` to `each`"
-            )
+            problem = f"it got {count:,} records, but added only {stored:,}"
+            if key := work.position.without_record:
+                problem += (
+                    ". This is the first key that has added none, so it may have replaced the "
+                    f"record of an earlier key. {self._record_advice()}"
+                )
+            else:
+                problem += ". Two keys may have become one: ship a corrected migration"
+            advice = "Only a method that filters or merges on purpose needs `shrinks=True`"
+            raise self.refusal(f"{problem}. {advice}", key)
 
     def call(self, transaction: _Transaction) -> None:
         work = transaction.work
@@ -199,9 +222,15 @@ class RunEach(RunMigration):
             return
         if not work.position.done and not self._each.shrinks:
             work.position = structs.replace(work.position, target_sizes=self._sizes(transaction))
+        size = 0 if self._each.shrinks else sum(self._sizes(transaction))
         for key, value in self._items(transaction):
             transaction.key = key
             convert(key, value)
+            if not self._each.shrinks and not work.position.without_record:
+                earlier_size = size
+                size = sum(self._sizes(transaction))
+                if size <= earlier_size:
+                    work.position = structs.replace(work.position, without_record=short_repr(key))
         if work.next_key is None and not self._each.shrinks:
             transaction.added = [*map(sub, self._sizes(transaction), work.position.target_sizes)]
 

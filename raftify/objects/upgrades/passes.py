@@ -15,7 +15,9 @@ Invariants:
 - A step depends only on the stored records and on its `Position`. So another leader can run the
   next step.
 - A step visits at least one record, if there is one.
-- A refusal can name a key, but never a value, because values may be private.
+- The text of a refusal can name a key, but never a value, because values may be private.
+- A refusal never advises to change a stored record by a key that a migration has written. A stored
+  record with that key can be another one.
 """
 
 from __future__ import annotations
@@ -42,6 +44,9 @@ from raftify.objects.values.shape import Field
 
 #: An upper bound for the bytes that the encoding of an entry adds to each record.
 RECORD_BYTES: Final = 8
+_JOB_ADVICE: Final = (
+    "With the release that ran last, let the job end, or delete it with `raftify-cli jobs drop`"
+)
 
 
 class StepLimits(NamedTuple):
@@ -64,12 +69,14 @@ class Position(Struct, array_like=True, frozen=True):
         done: the number of the records that earlier steps have visited.
         most: the highest number of records for the step, after a step was too large. 0: none.
         target_sizes: the number of the records in each target of a migration before its first step.
+        without_record: the `short_repr` of the first key for which a migration has added no record.
     """
 
     key: bytes = b""
     done: int = 0
     most: int = 0
     target_sizes: tuple[int, ...] = ()
+    without_record: str = ""
 
 
 class StepWork:
@@ -316,13 +323,13 @@ class CheckJobs(Pass):
             if job.sweep is not None and job.sweep.table in self._converted:
                 raise self.refusal(
                     f"the job {short_repr(job.name)} is a `for_each` on `{job.sweep.table}`, which "
-                    "this release converts. Let the job end first, or drop it"
+                    f"this release converts. {_JOB_ADVICE}"
                 )
             # The new release replaces the periodic jobs, and a dead letter waits for an operator.
             if job.state is JobState.DEAD or job.name.startswith(PERIODIC_PREFIX):
                 continue
             if missing := describe_missing(self._definition, job):
                 raise self.refusal(
-                    f"the waiting job {short_repr(job.name)} {missing}. Keep that code, or "
-                    "let the job end first"
+                    f"the waiting job {short_repr(job.name)} {missing}. {_JOB_ADVICE}, or ship a "
+                    "release that keeps that code"
                 )

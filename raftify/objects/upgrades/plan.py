@@ -91,6 +91,8 @@ class Plan:
         self.catalog = Catalog()
         #: The staged prefixes that can have records after the passes so far.
         self._staged: set[bytes] = set()
+        #: The fields that the code of a migration can have written in the passes so far.
+        self._converted: set[str] = set()
         try:
             if data is not None:
                 self.stored = Shape.decode(data)
@@ -166,6 +168,17 @@ class Plan:
         """Return the prefix that the records of a field have after the passes so far."""
         return self.moves.get(name) or field_prefix(name)
 
+    def new_members(self, name: str) -> dict[str, ClassField]:
+        """Return, by path, the members of the field `name` that get their default in each record.
+
+        The result is empty if a migration can give them other values.
+        """
+        if name in self._converted or name not in self.stored.fields:
+            return {}
+        stored = dict(member_paths(self.stored.fields[name].value, 0, name, set()))
+        found = member_paths(self.fields[name].value, 0, name, set())
+        return {path: member for path, member in found if path not in stored}
+
     def _add_passes(self) -> None:
         own = self._definition.shape
         if problem := own.other_class(self.stored) or self._other_version():
@@ -188,7 +201,9 @@ class Plan:
         if self.stored.version > version:
             return (
                 f"the data has version {self.stored.version}, and this release has version "
-                f"{version}. To return to it, restore a backup from before the upgrade"
+                f"{version}. Install the release that ran last again. Only if you must return to "
+                f"version {version}, restore a backup from before the upgrade, which lacks all "
+                "later changes"
             )
         if self.stored.version < oldest:
             return (
@@ -218,11 +233,14 @@ class Plan:
         is_for_tests = self._definition.is_for_tests
         for method, (types, prefix) in zip(methods, sources, strict=True):
             run = RunEach(kind, method, types, self.moves, prefix, is_for_tests=is_for_tests)
+            run.is_source_converted = method.source in self._converted
             self.passes.append(run)
             self._free(prefix)
         if kind.finish is not Migration.finish:
             finish = RunMigration(kind, kind.finish, self.moves, is_for_tests=is_for_tests)
             self.passes.append(finish)
+        if methods or kind.finish is not Migration.finish:
+            self._converted |= definition.shape.fields.keys()
 
     def _check_spelling(self, kind: type[Migration], migration: Definition) -> None:
         """Add a problem if a missing source seems to mean a stored field that `kind` declares.
@@ -292,7 +310,7 @@ class Plan:
         """Take the source of `method` away. Return the types that read it, and its prefix."""
         types = method.types(kind, is_table=self.fields[method.source].key is not None)
         owner = f"{kind.__name__}.{method.function.__name__}"
-        advice = "The parameters of a method with `each` need the types of the old records"
+        advice = "the parameters of a method with `each` need the types of the old records"
         self._adopt(method.source, types.layout, owner, advice)
         return types, self._take(method.source)
 
@@ -301,7 +319,7 @@ class Plan:
         name = field.stored_name
         layout = migration.shape.fields[name]
         if name in self.fields:
-            advice = f'To give `{name}` another type, convert it in a method with @each("{name}")'
+            advice = f'to give `{name}` another type, convert it in a method with @each("{name}")'
             self._adopt(name, layout, migration.name, advice)
             if name not in self.moves:
                 self._copy(name)
@@ -327,8 +345,13 @@ class Plan:
             for field in self._definition.fields.values():
                 self._roll_back(field)
         else:
-            advice = "A rename needs `StoredAs`, and each other such change needs a migration"
-            self.problems += [*problems, advice]
+            advised: set[str] = set()
+            for name in self.fields.keys() & own.fields.keys():
+                advised |= compare_field(name, self.fields[name], own.fields[name]).without_default
+            if not advised.issuperset(problems):
+                advice = "a rename needs `StoredAs`, and each other such change needs a migration"
+                problems.append(advice)
+            self.problems += problems
 
     def _roll_back(self, field: Field) -> None:
         """Prepare a field for an older release. Its stored layouts stay for the newer one."""
@@ -354,11 +377,19 @@ class Plan:
         indexes = {index.identity: index for index in self._definition.indexes.values()}
         self.catalog = next_catalog(stored, indexes.values(), self.moves)
         for identity, numbered in self.catalog.indexes.items():
-            name = indexes[identity].table.stored_name
+            index = indexes[identity]
+            name = index.table.stored_name
             has_records = bool(self.moves.get(name, name in self.stored.fields))
             if numbered.number > stored.last_number and has_records:
-                target = prefix_of_entries(numbered.number)
-                self.passes.append(BuildIndex(indexes[identity], self.prefix_of(name), target))
+                new_paths = self.new_members(name)
+                build = BuildIndex(
+                    index,
+                    self.prefix_of(name),
+                    prefix_of_entries(numbered.number),
+                    is_converted=name in self._converted,
+                    has_new_key=all(path in new_paths for path in index.key_paths),
+                )
+                self.passes.append(build)
 
     # -- layouts and prefixes ---------------------------------------------------------------
 

@@ -64,7 +64,8 @@ def check_versions(
     if is_moving or stored.version < converted:
         raise Upgrading(
             "a selected field must first be converted for the release of the watch: watch again "
-            "when all members have one release, and the upgrade has ended"
+            "when all members have one release. `raftify-cli status` shows whether the upgrade "
+            "still runs, or was refused"
         )
 
 

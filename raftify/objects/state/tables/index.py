@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import Any, Generic, NoReturn, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, cast, overload
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_int
@@ -164,6 +164,14 @@ class Index(Generic[IndexKey, K, V]):
 
     def __reduce__(self) -> NoReturn:
         raise mistake("an Index is a view of the store: copy its records with `list(...)`")
+
+    if not TYPE_CHECKING:  # otherwise a type checker would accept each attribute
+
+        def __getattr__(self, name: str) -> NoReturn:
+            raise AttributeError(
+                f"an Index has no `{name}`. `index[key].first()` returns the key and the value of "
+                "a record, or None. `index.between()` selects all records"
+            )
 
     def _pack(self, key: object) -> bytes:
         return self._entries.prefix + _checked(self._keys.pack, key)

@@ -138,6 +138,8 @@ class IndexDefinition:
         place: names the index in errors, such as "Shop.cart".
         keys: the codec of the keys in the index.
         identity: says which entries the index has, except for the layout of `keys`.
+        key_paths: the stored paths of the fields in the key, such as "users.home.city".
+        condition: the stored path of the field in `where`, and its encoded value. Or None.
         parts_of: returns the `Parts` of a record.
 
     Raises:
@@ -158,12 +160,15 @@ class IndexDefinition:
         if self._is_compound and len(columns) == 1:
             names += ","  # a tuple with one item has another layout than that item
         self.identity = f"{table.stored_name}({names})"
-        self._has_condition = declaration.where is not None
+        self.key_paths = [f"{table.stored_name}.{column.stored_name}" for column in columns]
+        self.condition: tuple[str, bytes] | None = None
         self._wanted: object = None
         if declaration.where is not None:
             column, self._wanted = self._condition(_trace(declaration.where, place))
             columns.append(column)
-            self.identity += f" where {column.stored_name}={self._encode_constant(column).hex()}"
+            constant = self._encode_constant(column)
+            self.condition = f"{table.stored_name}.{column.stored_name}", constant
+            self.identity += f" where {column.stored_name}={constant.hex()}"
             if column.members and isinstance(self._wanted, Enum):
                 self.identity += f"/{self._wanted.value!r}"  # the records have this value
         if self.is_unique:
@@ -178,7 +183,7 @@ class IndexDefinition:
         Raises:
             TypeError: a value is not a valid key, such as a `datetime` without a zone.
         """
-        if parts is None or (self._has_condition and parts[self._key_length] != self._wanted):
+        if parts is None or (self.condition and parts[self._key_length] != self._wanted):
             return None
         key = parts[: self._key_length]
         for part in key:

@@ -200,8 +200,8 @@ class IndexedTable(Table[K, V]):
         if not scope.is_read:
             scope.fail(problem)
         scope.failure = scope.failure or Upgrading(
-            f"{problem}: repeat the read when all members have one release, and the upgrade has "
-            "ended"
+            f"{problem}: repeat the read when all members have one release. `raftify-cli status` "
+            "shows whether the upgrade still runs, or was refused"
         )
         raise scope.failure
 
