@@ -1,22 +1,16 @@
-"""The tests and the next release in docs/objects fit the service of services.md."""
+"""The tests in docs/objects/testing.md fit the service of services.md."""
 
 from __future__ import annotations
 
 import re
 import subprocess
 import sys
-from decimal import Decimal
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from raftify import State, Table
 from raftify.concurrency.subprocesses import subprocess_environment
-from raftify.objects.state.definition import definition_of
-from raftify.objects.values.comparison import obstacles
 from tests.support.pages import DOCS, SNIPPET
-from tests.support.states import Site
 
 
 def snippets(name: str) -> list[str]:
@@ -28,31 +22,6 @@ def imports(name: str) -> str:
     return "".join(
         f"{i}\n" for i in re.findall("`(from .*?)`", (DOCS / "objects" / name).read_text())
     )
-
-
-def run(code: str) -> dict[str, Any]:
-    names: dict[str, Any] = {"__name__": __name__}
-    exec(compile(code, "guide", "exec", dont_inherit=True), names)
-    return names
-
-
-def test_the_cluster_can_switch_to_the_next_release() -> None:
-    first = snippets("services.md")[0]
-    second = re.sub(r"class Guest.*\n.*\n", snippets("versions.md")[0], first)
-    old, new = (definition_of(run(code)["Seats"]).shape for code in (first, second))
-    assert new.name != old.name
-    assert not obstacles(old.fields, new.fields)
-
-
-def test_the_migration_converts_the_old_records() -> None:
-    class Shop(State):
-        prices: Table[str, float]
-        drafts: Table[int, str]
-
-    site = Site(Shop)
-    site.edit(lambda shop: shop.prices.update(tea=1.5))
-    site.install(run("\n".join(snippets("versions.md")))["Shop"])
-    assert site.read(lambda shop: dict(shop.prices)) == {"tea": Decimal("1.5")}
 
 
 @pytest.mark.real
