@@ -109,7 +109,7 @@ def names_at_risk(method: Method, missing: set[str], changed: list[Record]) -> s
     names = missing - (added - in_arguments)
 
     written = [record for record in changed if record.exists]
-    fields = {name for record in written for name in _names_in(record.field)}
+    fields = {name for record in written for name in record.field.value_names()}
     harmless = {each.stored_name for each in parameters if each.name not in copied}
     renamed = missing - fields - (harmless - in_arguments)
     if renamed:
@@ -123,13 +123,6 @@ def names_at_risk(method: Method, missing: set[str], changed: list[Record]) -> s
     return names
 
 
-def _names_in(field: Field) -> set[str]:
-    """Return the names of the fields of the classes in `field`, and that of a plain field."""
-    classes = (layout for layout in field.codec.layouts if layout.kind == "class")
-    names = {name for layout in classes for name in layout.parts}
-    return names if field.key else {*names, field.stored_name}
-
-
 def _new_values(record: Record, names: set[str]) -> Iterable[tuple[str, bytes, bool]]:
     """Return the results of `_values_in` that `record` did not have before the command."""
     field = record.field
@@ -141,7 +134,7 @@ def _new_values(record: Record, names: set[str]) -> Iterable[tuple[str, bytes, b
 
 def has_name(field: Field, names: set[str]) -> bool:
     """Return True if the records of `field` can have a value with one of `names`."""
-    return not names.isdisjoint(_names_in(field))
+    return not names.isdisjoint(field.value_names())
 
 
 def describe_reset(names: set[str], changed: list[Record], cleared: Iterable[Record]) -> str | None:
