@@ -59,8 +59,10 @@ class Store:
 
     def take_costs(self, count: int) -> dict[str, float]:
         """Return the times since the last call, for one of `count` records."""
-        leader, self._leader_seconds = self._leader_seconds, 0.0
-        apply, self._apply_seconds = self._apply_seconds, 0.0
+        leader = self._leader_seconds
+        self._leader_seconds = 0.0
+        apply = self._apply_seconds
+        self._apply_seconds = 0.0
         return {LEADER: 1e6 * leader / count, APPLY: 1e6 * apply / count}
 
     def _context(self) -> Context:
@@ -145,7 +147,8 @@ def _find_codes(codes: Sequence[str], shop: IndexedShop) -> bool:
 
 def _measure_lookups(store: Store, size: int, per_read: int, rounds: int) -> dict[str, float]:
     """Alternate between both kinds, so that other programs disturb them equally."""
-    by_key, by_index = [], []
+    by_key = []
+    by_index = []
     for _ in range(rounds):
         groups = [random.sample(range(size), per_read) for _ in range(2 * _CALLS // per_read)]
         codes = [[*map(code_of, group)] for group in groups[1::2]]

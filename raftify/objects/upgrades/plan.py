@@ -10,7 +10,7 @@ method that fills a staged copy of `prices`. Its `moves` say that the switch del
 and that the copy then becomes `prices`.
 
 Within one version, the class is *newer* if it has all stored fields and types. It is *older* if the
-stored ones include all of its own. The stored layouts then stay, so its writes can keep the fields
+stored ones include all its fields. The stored layouts then stay, so its writes can keep the fields
 that it lacks (`state/tables/kept.py`). Each other class is refused, so a rename without `StoredAs`
 cannot pass as a rollback.
 

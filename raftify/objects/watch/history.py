@@ -349,7 +349,8 @@ class ChangeHistory:
         Raises:
             ChangesLost: the history does not continue at the revision `after`.
         """
-        head, entries = self._head, self._entries
+        head = self._head
+        entries = self._entries
         if request.cluster_uid not in ("", head.cluster_uid):
             raise _lost(after, "the cluster was recovered or restored since")
         if after < self._start:

@@ -298,7 +298,9 @@ def _parts_of(node: _Node) -> Iterator[tuple[str, object, Any]]:
     The items of a set and the keys of a dict are omitted. A kept value would be a part of their
     identity, so the newer release could not find them.
     """
-    form, layout, parts = node.match.form, node.match.layout, node.match.parts
+    form = node.match.form
+    layout = node.match.layout
+    parts = node.match.parts
     if isinstance(form, FieldsForm):
         values = form.take_apart(node.value)
         for attribute in form.attributes:
