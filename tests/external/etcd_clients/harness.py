@@ -20,15 +20,15 @@ class Servers(Cluster):
 
     @property
     def is_etcd(self) -> bool:
-        return self._program is SERVERS["etcd"]
+        return self.program is SERVERS["etcd"]
 
     @property
     def endpoints(self) -> list[str]:
-        return self._addresses[:3]
+        return self.addresses[:3]
 
     @property
     def gateways(self) -> list[str]:
-        return self.endpoints if self.is_etcd else self._addresses[3:]
+        return self.endpoints if self.is_etcd else self.addresses[3:]
 
     async def check(self) -> None:
         """Check that all members run and have logged no exception. Writes are not counted."""

@@ -65,8 +65,8 @@ class _Uses(NamedTuple):
 @lru_cache(maxsize=256)
 def _uses_of(method: Method) -> _Uses:
     function = inspect.unwrap(method.function)
-    updated = set()
-    assigned = set()
+    updated: set[str] = set()
+    assigned: set[str] = set()
     # An inner function can do anything with a variable.
     copied = set(function.__code__.co_cellvars)
     # Since Python 3.13, TO_BOOL stands between a variable and the instruction that uses it.
