@@ -256,9 +256,15 @@ class LmdbRecords:
             StorageFull: the disk refused the write, or the map cannot grow. Nothing has changed.
             StorageCorrupted: the file is damaged.
         """
-        self._with_room(self._write, changes)
         if self.has_pending_ranges:
-            self._free_after(changes)
+            # Free first, because an upgrade fills a deleted table again in key order. The freeing
+            # then stays ahead of it, so the new records need no redirect and no second write.
+            self._free_for(changes)
+            self._with_room(self._write, changes)
+        else:
+            self._with_room(self._write, changes)
+            if self.has_pending_ranges:
+                self._free_for(changes)
 
     def _write(self, changes: Iterable[Changes]) -> None:
         with self._environment.begin(write=True) as transaction:
@@ -278,8 +284,8 @@ class LmdbRecords:
         if self.size_bytes > 2 * _UNSYNCED_BYTES:
             self._sync_later(len(merged), sum(len(value or b"") for value in merged.values()))
 
-    def _free_after(self, changes: Iterable[Changes]) -> None:
-        """Do the steps that are due for written `changes`. A failed step does not fail them."""
+    def _free_for(self, changes: Iterable[Changes]) -> None:
+        """Do the steps that are due for `changes`. A failed step does not fail them."""
         written = sum(_cost(value) for each in changes for value in each.records.values())
         steps, self._due_bytes = divmod(self._due_bytes + _FREED_PER_WRITTEN * written, _STEP_BYTES)
         with suppress(StorageError):  # damage is reported to `on_damage`
@@ -633,6 +639,9 @@ class _LmdbReader:
         self._pending = pending
         self._open: tuple[LmdbRecords, lmdb.Transaction[bytes]] | None = records, transaction
         self._lock = Lock()
+        #: The file has no record with `low <= key < high`, as the last lookup without a result has
+        #: verified. Each insertion needs such a lookup, and ascending keys all fall into one gap.
+        self._gap = b"", b""
 
     @property
     def is_open(self) -> bool:
@@ -646,11 +655,14 @@ class _LmdbReader:
             if self._open is None:
                 raise StorageError(CLOSED)
             records, transaction = self._open
+            if self._gap[0] <= key < self._gap[1]:
+                return None
             try:
                 if (stored := transaction.get(key)) is None:
                     # Check that the record is really missing, and not hidden by a damaged key.
-                    found, stored = next(_search(records, transaction.cursor(), key), (b"", b""))
+                    found, stored = next(_search(records, transaction.cursor(), key), (END, b""))
                     if found != key:
+                        self._gap = key, found
                         return None
             except lmdb.Error as error:
                 raise records.translate(error, "read") from error
@@ -763,8 +775,9 @@ def _search(
     """
     following = cursor.item() if cursor.set_range(key) else None
     previous = cursor.item() if (cursor.prev() if following else cursor.last()) else None
-    for item in filter(None, (previous, following)):
-        _verify(records, *item)
+    for item in (previous, following):
+        if item and crc32(item[1], crc32(item[0])) != _RESIDUE:
+            raise _bad_record(records, item[0])
     if (previous and previous[0] >= key) or (following and following[0] < key):
         raise records.damaged(_OUT_OF_ORDER)
     # An unpositioned cursor would start at one end of the file.
@@ -775,7 +788,7 @@ def _search(
 
 
 def _verify(records: LmdbRecords, key: bytes, stored: bytes) -> None:
-    """Raise StorageCorrupted for a wrong checksum. `_read` has this check inline, for speed."""
+    """Raise StorageCorrupted for a wrong checksum. Searches have this check inline, for speed."""
     if crc32(stored, crc32(key)) != _RESIDUE:
         raise _bad_record(records, key)
 
