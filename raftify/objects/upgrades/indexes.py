@@ -1,12 +1,14 @@
-"""The pass that builds an index from the stored records, before the switch.
+"""The passes that build an index from the stored records, before the switch.
 
-It writes the entries under a number that the stored catalog has not used
+`BuildIndex` writes the entries under a number that the stored catalog has not used
 (`state/tables/index_catalog.py`). So they need no move: the switch only stores the new catalog, and
 a discard deletes all higher numbers as one range.
 
 For example, a release adds a unique index on `email`, and the users 7 and 9 have the same address.
-The step that reaches user 9 refuses the upgrade with both keys. The old release continues, and can
-correct one of them.
+The upgrade is refused with both keys. The old release continues, and can correct one of them.
+
+A step of the build compares only its own records. `FindDuplicates` then reads the entries in their
+order, in which equal keys are neighbors. That is several times faster than a search for each key.
 
 After a migration, these keys are those of its copy, so they can name other stored records. The
 refusal then has the converted records as notes (`add_note`). A member sends and logs only its text.
@@ -14,8 +16,8 @@ refusal then has the converted records as notes (`add_note`). A member sends and
 
 Invariants:
 
-- It runs after all other passes, so it reads the records that the class will have.
-- A unique index has no duplicate: each key is compared with the entries of this and earlier steps.
+- A build follows all conversions, so it reads the records that the class will have.
+- A unique index has no duplicate: each entry is compared with the one before it.
 """
 
 from __future__ import annotations
@@ -28,7 +30,7 @@ from raftify.errors.arguments import short_repr
 from raftify.errors.text import short_line
 from raftify.objects.state.tables.index_definition import IndexDefinition
 from raftify.objects.state.tables.index_entries import IndexEntry
-from raftify.objects.store.records import Reader, after_prefix
+from raftify.objects.store.records import Reader
 from raftify.objects.upgrades.passes import Pass, StepWork
 from raftify.objects.values.display import show_value
 
@@ -68,11 +70,11 @@ class BuildIndex(Pass):
         self.name = index.place
         self.index = index
         self.has_new_key = has_new_key
-        self._target = target
+        self.target = target
         self._is_converted = is_converted
 
     def identity(self) -> object:
-        return self.index.identity, self.source, self._target
+        return self.index.identity, self.source, self.target
 
     def run(self, work: StepWork) -> None:
         # For a unique index: the record that has each key, among those of this step.
@@ -82,12 +84,15 @@ class BuildIndex(Pass):
             if key is None:
                 continue
             if self.index.is_unique:
-                if other := owners.get(key) or self._stored_owner(work.view, key):
-                    name = self._name_of(other)
-                    problem = f"the record {name} has the same key in this unique index"
-                    raise self._refusal_at(work.view, problem, record_key, other)
+                if key in owners:
+                    raise self.duplicate(work.view, record_key, owners[key])
                 owners[key] = record_key
-            work.store(*IndexEntry(key, record_key).as_record(self._target))
+            work.store(*IndexEntry(key, record_key).as_record(self.target))
+
+    def duplicate(self, view: Reader, record_key: bytes, other: bytes) -> UpgradeRefused:
+        """Return the refusal for two records with the same key in a unique index."""
+        problem = f"the record {self._name_of(other)} has the same key in this unique index"
+        return self._refusal_at(view, problem, record_key, other)
 
     def _key_of(self, view: Reader, record_key: bytes, data: bytes) -> bytes | None:
         index = self.index
@@ -117,13 +122,29 @@ class BuildIndex(Pass):
             return self.refusal(f"{problem}. {cause}. {NEW_KEY_ADVICE}", name)
         return self.refusal(f"{problem}. {_ADVICE}", name)
 
-    def _stored_owner(self, view: Reader, key: bytes) -> bytes | None:
-        """Return the key of the record for which an earlier step has stored `key`, or None."""
-        low = self._target + key
-        found = next(view.scan(low, after_prefix(low)), None)
-        return None if found is None else found[0][len(low) :]
-
     def _name_of(self, record_key: bytes) -> str:
         keys = self.index.table.key
         assert keys is not None
         return short_repr(keys.unpack(record_key))
+
+
+class FindDuplicates(Pass):
+    """Refuses the upgrade if two of the entries that `build` has stored have the same key."""
+
+    def __init__(self, build: BuildIndex) -> None:
+        super().__init__(f"the search for duplicates in {build.name}", build.target)
+        self._build = build
+
+    def run(self, work: StepWork) -> None:
+        previous = self._last_of_earlier_steps(work)
+        for key, value in work.scan(self.source):
+            entry = IndexEntry.from_record(b"", key, value)
+            if previous is not None and previous.key == entry.key:
+                raise self._build.duplicate(work.view, entry.record_key, previous.record_key)
+            previous = entry
+
+    def _last_of_earlier_steps(self, work: StepWork) -> IndexEntry | None:
+        if not work.position.key:
+            return None
+        key, value = next(work.view.scan(self.source, work.position.key, reverse=True))
+        return IndexEntry.from_record(self.source, key, value)

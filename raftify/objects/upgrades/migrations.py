@@ -236,9 +236,8 @@ class RunEach(RunMigration):
 
     def _sizes(self, transaction: _Transaction) -> tuple[int, ...]:
         """Return the number of the records or items in each target."""
-        values = [getattr(transaction.state, name) for name in self._targets]
-        containers = Table, dict, list, set, tuple
-        return tuple(len(value) if isinstance(value, containers) else 0 for value in values)
+        state = transaction.state
+        return tuple([_size_of(getattr(state, name)) for name in self._targets])
 
     def _plain_value(self, transaction: _Transaction) -> Any:
         return self._types.codec.decode(transaction.get(transaction.view, self.source) or b"")
@@ -259,6 +258,13 @@ class RunEach(RunMigration):
         except StorageError as error:
             transaction.failure = error  # a damaged store is no fault of the release
             raise
+
+
+def _size_of(value: object) -> int:
+    # This runs for each record, and `isinstance` is slow for a Table. A migration has no indexes.
+    if type(value) is Table or isinstance(value, dict | list | set | tuple):
+        return len(value)
+    return 0
 
 
 def _arrived(added: list[int], count: int) -> int:

@@ -58,7 +58,7 @@ class StepLimits(NamedTuple):
 
     records: int = 10_000
     size: int = 1 << 20
-    seconds: float = 0.2
+    seconds: float = 0.5
 
 
 class Position(Struct, array_like=True, frozen=True):

@@ -41,7 +41,7 @@ from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.tables.index_catalog import next_catalog, prefix_of_entries
 from raftify.objects.store.records import PartialView, Reader, field_prefix
-from raftify.objects.upgrades.indexes import BuildIndex
+from raftify.objects.upgrades.indexes import BuildIndex, FindDuplicates
 from raftify.objects.upgrades.migrations import RunEach, RunMigration
 from raftify.objects.upgrades.passes import (
     CheckJobs,
@@ -390,6 +390,8 @@ class Plan:
                     has_new_key=all(path in new_paths for path in index.key_paths),
                 )
                 self.passes.append(build)
+                if index.is_unique:
+                    self.passes.append(FindDuplicates(build))
 
     # -- layouts and prefixes ---------------------------------------------------------------
 
