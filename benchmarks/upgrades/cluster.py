@@ -22,8 +22,8 @@ from examples.support.children import TOP, Child
 
 UPGRADE, SWEEP = "rolling upgrade", "for_each"
 ELECTIONS = "elections"
-#: Seconds between two samples. A sample of a large member takes several milliseconds.
-_SAMPLE_SECONDS = 0.25
+#: Seconds between two samples. Each one takes about 30 ms of the cores that the members need.
+_SAMPLE_SECONDS = 1.0
 _NOTE = (
     "The new release converts each record, and builds a unique index with random keys. The "
     "`for_each` changes each of these keys. A client changes one record at a time, so its slowest "
