@@ -25,7 +25,7 @@ T = TypeVar("T")
 #: The delay before a repetition is this share of the wait so far, within these seconds.
 _DELAY_SHARE: Final = 0.1
 _MIN_DELAY: Final = 0.02
-_MAX_DELAY: Final = 1.0
+_MAX_DELAY: Final = 0.25
 #: An attempt needs these seconds, or half of the timeout if that is less.
 _ATTEMPT_SECONDS: Final = 1.0
 
