@@ -740,15 +740,17 @@ class _LmdbReader:
             records, transaction = self._open
             try:
                 start = high if reverse else low
+                previous = b""
                 for key, stored in _search(records, transaction.cursor(), start, reverse=reverse):
                     # Verify before the comparison with the bounds. Otherwise a damaged key could
                     # end the scan early without an error.
                     if crc32(stored, crc32(key)) != _RESIDUE:
                         raise _bad_record(records, key)
-                    if items and (key >= items[-1][0] if reverse else key <= items[-1][0]):
+                    if previous and (key >= previous if reverse else key <= previous):
                         raise records.damaged(_OUT_OF_ORDER)
                     if not low <= key < high:
                         break
+                    previous = key
                     items.append((key, stored))
                     size += len(stored)
                     if size > _BATCH_BYTES or len(items) == count:

@@ -48,6 +48,7 @@ _NO_KEY: Final = object()
 #: A step that was limited to fewer records does not search for `OutsideState`, which would take
 #: longer than its work. The first step of a pass has no such limit.
 _CHECKED_RECORDS: Final = 100
+_CONTAINERS: Final = dict | list | set | tuple
 
 
 def _step(self: Any) -> None:
@@ -222,13 +223,13 @@ class RunEach(RunMigration):
             return
         if not work.position.done and not self._each.shrinks:
             work.position = structs.replace(work.position, target_sizes=self._sizes(transaction))
-        size = 0 if self._each.shrinks else sum(self._sizes(transaction))
+        size = 0 if self._each.shrinks else self._total_size(transaction)
         for key, value in self._items(transaction):
             transaction.key = key
             convert(key, value)
             if not self._each.shrinks and not work.position.without_record:
                 earlier_size = size
-                size = sum(self._sizes(transaction))
+                size = self._total_size(transaction)
                 if size <= earlier_size:
                     work.position = structs.replace(work.position, without_record=short_repr(key))
         if work.next_key is None and not self._each.shrinks:
@@ -236,8 +237,14 @@ class RunEach(RunMigration):
 
     def _sizes(self, transaction: _Transaction) -> tuple[int, ...]:
         """Return the number of the records or items in each target."""
-        state = transaction.state
-        return tuple([_size_of(getattr(state, name)) for name in self._targets])
+        return tuple(_size_of(getattr(transaction.state, name)) for name in self._targets)
+
+    def _total_size(self, transaction: _Transaction) -> int:
+        """Return the sum of `_sizes`. It runs for each record, so it builds no tuple."""
+        total = 0
+        for name in self._targets:
+            total += _size_of(getattr(transaction.state, name))
+        return total
 
     def _plain_value(self, transaction: _Transaction) -> Any:
         return self._types.codec.decode(transaction.get(transaction.view, self.source) or b"")
@@ -262,7 +269,7 @@ class RunEach(RunMigration):
 
 def _size_of(value: object) -> int:
     # This runs for each record, and `isinstance` is slow for a Table. A migration has no indexes.
-    if type(value) is Table or isinstance(value, dict | list | set | tuple):
+    if type(value) is Table or isinstance(value, _CONTAINERS):
         return len(value)
     return 0
 

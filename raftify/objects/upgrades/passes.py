@@ -111,27 +111,27 @@ class StepWork:
     def scan(self, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the records of this step. The keys are without `prefix`."""
         records = self.view.scan(self.position.key or prefix, after_prefix(prefix))
-        for key, data in self.within_limits(records):
-            yield key[len(prefix) :], data
+        return self.within_limits(records, len(prefix))
 
     def within_limits(
-        self, records: Iterable[tuple[bytes, bytes]]
+        self, records: Iterable[tuple[bytes, bytes]], prefix_length: int = 0
     ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the first of `records`, and set `count` and `next_key`."""
-        limits = self._limits
-        most = min(limits.records, self.position.most or limits.records)
-        end = self._clock() + limits.seconds
+        """Yield the first of `records` without their prefix, and set `count` and `next_key`."""
+        most, size, seconds = self._limits
+        most = min(most, self.position.most or most)
+        clock = self._clock
+        end = clock() + seconds
         read_bytes = 0
         self.count = 0
         self.next_key = None
         for key, data in records:
             read_bytes += len(key) + len(data) + RECORD_BYTES
-            is_large = read_bytes > limits.size or self._written_bytes > limits.size
-            if self.count and (self.count >= most or is_large or self._clock() > end):
+            is_large = read_bytes > size or self._written_bytes > size
+            if self.count and (self.count >= most or is_large or clock() > end):
                 self.next_key = key
                 return
             self.count += 1
-            yield key, data
+            yield key[prefix_length:], data
 
     def store(self, key: bytes, data: bytes) -> None:
         self.changes.records[key] = data
