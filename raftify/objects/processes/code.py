@@ -36,7 +36,7 @@ from types import CodeType
 
 from msgspec import Struct
 
-from raftify.concurrency.subprocesses import ClassReference, class_reference, load_class
+from raftify.concurrency.processes.subprocesses import ClassReference, class_reference, load_class
 from raftify.errors import ConfigError
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.globals import (

@@ -61,7 +61,7 @@ from typing import BinaryIO, Final
 from msgspec import Struct, msgpack
 
 from raftify.concurrency.files import limit_advice
-from raftify.concurrency.subprocesses import ClassReference
+from raftify.concurrency.processes.subprocesses import ClassReference
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable, ConfigError
 from raftify.errors.failures import log_stack, with_place

@@ -32,9 +32,9 @@ from msgspec import structs
 from raftify.errors import CommandFailed, RaftifyError, StorageError, UpgradeRefused
 from raftify.errors.arguments import short_repr
 from raftify.errors.failures import log_failure, with_place
+from raftify.objects.state.bases.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.context import Interrupted
 from raftify.objects.state.definition import Definition, definition_of
-from raftify.objects.state.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.tables.table import Table
 from raftify.objects.state.transaction import StateTransaction
 from raftify.objects.store.records import Changes

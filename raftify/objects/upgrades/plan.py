@@ -37,8 +37,8 @@ from itertools import product
 from typing import Final
 
 from raftify.errors import MalformedMessage, UpgradeRefused
+from raftify.objects.state.bases.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.definition import Definition, definition_of
-from raftify.objects.state.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.tables.index_catalog import next_catalog, prefix_of_entries
 from raftify.objects.store.records import PartialView, Reader, field_prefix
 from raftify.objects.upgrades.indexes import BuildIndex, FindDuplicates

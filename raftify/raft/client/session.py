@@ -35,7 +35,7 @@ import copy
 from collections.abc import Awaitable, Callable
 from typing import Final
 
-from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
+from raftify.concurrency.processes.fork import FORK_HINT, forbid_after_fork
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,

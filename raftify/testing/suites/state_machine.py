@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Sequence
 from io import BytesIO
 from typing import cast
 
-from raftify.concurrency.subprocesses import class_reference, subprocess_environment
+from raftify.concurrency.processes.subprocesses import class_reference, subprocess_environment
 from raftify.errors import RejectEntry
 from raftify.raft.sessions import Rejection
 from raftify.raft.state_machine import (

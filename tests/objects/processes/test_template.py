@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftify import CommandFailed, ConfigError, State
-from raftify.concurrency.subprocesses import class_reference, load_class
+from raftify.concurrency.processes.subprocesses import class_reference, load_class
 from raftify.errors import CodeUnavailable
 from raftify.objects.processes.code import digests_of, load_same_class
 from raftify.objects.state.definition import definition_of

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.concurrency.subprocesses import subprocess_environment
+from raftify.concurrency.processes.subprocesses import subprocess_environment
 from tests.support.pages import DOCS, SNIPPET
 
 

@@ -48,7 +48,7 @@ from pathlib import Path
 from typing import BinaryIO, ClassVar, Final, Self, TypeVar
 
 from raftify.concurrency.files import reject_links
-from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
+from raftify.concurrency.processes.fork import FORK_HINT, forbid_after_fork
 from raftify.core.types import INVALID_ID, NO_LIMIT, Entry, EntryType, RaftState, Snapshot
 from raftify.errors import ConfigError, StorageError, StorageFull
 from raftify.errors.arguments import user_path

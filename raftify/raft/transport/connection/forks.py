@@ -38,8 +38,8 @@ from weakref import WeakSet
 
 from grpc.aio import Channel, Server
 
-from raftify.concurrency.fork import FORK_HINT
 from raftify.concurrency.greenlets import native, uses_gevent
+from raftify.concurrency.processes.fork import FORK_HINT
 from raftify.errors import ConfigError
 
 #: The names of the threads of gRPC's core begin with one of these.

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from raftify import ConfigError
-from raftify.concurrency.subprocesses import subprocess_environment
+from raftify.concurrency.processes.subprocesses import subprocess_environment
 from raftify.objects.processes.code import (
     ClassCode,
     EffectCode,

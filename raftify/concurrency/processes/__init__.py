@@ -1,0 +1,1 @@
+"""Forks of this process, and the start of other programs."""

@@ -1,0 +1,1 @@
+"""The subclasses of `State` from which a program derives its own classes."""
