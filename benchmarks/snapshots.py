@@ -61,7 +61,7 @@ class Split(Simple, StreamingStateMachine):
     def read_snapshot(self, file: BinaryIO) -> None: ...
 
 
-async def run(raft_addr: str, cluster: list[str], log_dir: str) -> None:
+async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
     """Run a node."""
     form, size = os.environ["SNAPSHOT_FORM"], int(os.environ["SNAPSHOT_BYTES"])
     machine = Split(size) if form == "split" else Simple(size)

@@ -11,7 +11,7 @@ from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, run_node
 from raftify import Config, Raft, RaftConfig
 
 
-async def run(raft_addr: str, cluster: list[str], log_dir: str) -> None:
+async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
     # Without log entries before the snapshot, a node that was down always receives the snapshot.
     # The election timeout of 5 to 10 s prevents elections on a busy machine, which would spoil the
     # measurement.

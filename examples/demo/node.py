@@ -31,7 +31,7 @@ class WriteCounter(AbstractStateMachine):
         self.counts = json.loads(data)
 
 
-async def run(raft_addr: str, cluster: list[str], log_dir: str) -> None:
+async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
     config = Config(tick_interval=TICK_SECONDS)
     async with Raft.open(
         WriteCounter(), address=raft_addr, cluster=cluster, data_dir=log_dir, config=config

@@ -105,7 +105,7 @@ def leader_of(states: Mapping[int, NodeState | None]) -> int:
 
 
 def run_node(
-    run: Callable[[str, list[str], str], Coroutine[None, None, None]], *, description: str | None
+    run: Callable[[str, str, str], Coroutine[None, None, None]], *, description: str | None
 ) -> None:
     """Run `run(raft_addr, cluster, log_dir)` with the arguments of the command line."""
     parser = argparse.ArgumentParser(description=description)
@@ -116,4 +116,4 @@ def run_node(
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     raftify.tune_interpreter()
     with asyncio.Runner(loop_factory=raftify.new_event_loop) as runner:
-        runner.run(run(arguments.raft_addr, arguments.cluster.split(","), arguments.log_dir))
+        runner.run(run(arguments.raft_addr, arguments.cluster, arguments.log_dir))

@@ -92,7 +92,7 @@ def add_node_options(
     )
     start = parser.add_mutually_exclusive_group(required=True)
     start.add_argument(
-        "--cluster", metavar="HOST:PORT,...", type=lambda text: text.split(","),
+        "--cluster", metavar="HOST:PORT,...",
         help="raft addresses of all nodes; the same on each node and at every start",
     )  # fmt: skip
     if manual_start:

@@ -26,15 +26,10 @@ from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config, TlsConfig
 from raftify.raft.config.protection import with_environment
 from raftify.raft.config.secret import Secret, read_secret_file
-from raftify.raft.peers import Membership, label_of
+from raftify.raft.peers import Membership, label_of, split_addresses, with_port
 
 if TYPE_CHECKING:
     from raftify.monitoring.poller import ClusterPoller
-
-DEFAULT_PORT: Final = 7171
-#: A host name or an IP address without a port. A number alone is no host: it is a port or a node
-#: id.
-_HOST: Final = re.compile(r"(?!\d+$)[\w.-]+|\[[\w:.]+\]", re.ASCII)
 
 EPILOG: Final = """\
 exit codes:
@@ -188,11 +183,6 @@ def secret_option(arguments: argparse.Namespace) -> tuple[Secret, ...] | None:
     return None if file is None else read_secret_file(file, "--secret-file")
 
 
-def with_port(address: str) -> str:
-    """Add the default port to a host, for argparse. The address is checked later."""
-    return f"{address}:{DEFAULT_PORT}" if _HOST.fullmatch(address) else address
-
-
 def _as_list(address: str) -> list[str]:
     """Convert the address of a single node to the list that all commands expect."""
     return [with_port(address)]
@@ -205,7 +195,10 @@ def _path_or_addresses(text: str) -> list[str]:
 
 def address_list(addresses: str) -> list[str]:
     """Convert addresses that are separated by commas, for argparse."""
-    return [with_port(address) for address in addresses.split(",")]
+    try:
+        return [with_port(address) for address in split_addresses("the value", addresses)]
+    except ConfigError as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def open_client(arguments: argparse.Namespace) -> RaftServiceClient:

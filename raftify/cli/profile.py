@@ -29,12 +29,12 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
-from raftify.cli.options import DEFAULT_PORT
 from raftify.errors import ConfigError
 from raftify.errors.arguments import user_path
 from raftify.errors.text import printable
 from raftify.raft.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
 from raftify.raft.config.protection import SECRET_VARIABLES
+from raftify.raft.peers import DEFAULT_PORT, split_addresses
 
 #: The settings of a profile that are paths of credentials. Each setting, except `address`, has the
 #: name of its option in the parsed arguments.
@@ -141,7 +141,10 @@ class ProfileParser(argparse.ArgumentParser):
             return args
         default = self._default_address(profile, args[at:])
         if self.get_default("single_address"):
-            default = default.split(",")[0]
+            try:
+                default = split_addresses("the default address", default)[0]
+            except ConfigError as error:
+                self.error(printable(str(error)))
         # Without a positional argument, insert the address first. At the end, an option with a
         # list, such as --new, would take it.
         at = at if at < len(args) else 0

@@ -12,7 +12,7 @@ connects at its first call.
 from __future__ import annotations
 
 import os
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
@@ -37,7 +37,7 @@ from raftify.raft.peers import Address
 
 
 def connect(
-    cluster: str | Iterable[str],
+    cluster: str | Iterable[str] | None = None,
     /,
     *,
     timeout: float | None = None,
@@ -55,7 +55,8 @@ def connect(
     level of a module: each process that is forked before the first call connects separately.
 
     Args:
-        cluster: `host:port` of one or more members.
+        cluster: `host:port` of one or more members, as a list or as a string with commas. By
+            default from RAFTIFY_ADDRESS.
         timeout: seconds for each request, with its retries; by default `Config.proposal_timeout`.
             It does not limit the wait for a lock.
         secret, insecure, config: see `create_client`.
@@ -63,10 +64,9 @@ def connect(
     Raises:
         ConfigError: an argument is invalid.
     """
-    addresses: Any = [*cluster] if isinstance(cluster, Iterator) else cluster
     config = with_environment(with_arguments(config, secret, insecure=insecure))
-    new_client = partial(create_client, addresses, timeout=timeout, config=config)
-    return Cluster(RemoteBackend(new_client, config))
+    new_client = partial(create_client, timeout=timeout, config=config)
+    return Cluster(RemoteBackend(new_client, cluster, config))
 
 
 class RemoteBackend:
@@ -80,20 +80,27 @@ class RemoteBackend:
             and the following block creates new ones.
     """
 
-    def __init__(self, new_client: Callable[[], RaftServiceClient], config: Config) -> None:
+    def __init__(
+        self,
+        new_client: Callable[[str | Iterable[str] | None], RaftServiceClient],
+        cluster: str | Iterable[str] | None,
+        config: Config,
+    ) -> None:
         self._new_client = new_client
         self._config = config
-        self._create()  # this also lets `connect` raise ConfigError for an invalid argument
+        self._create(cluster)  # this also lets `connect` raise ConfigError for an invalid argument
+        #: For the later clients. `cluster` can be an iterator, and RAFTIFY_ADDRESS can change.
+        self._addresses = self.client.addresses()
 
-    def _create(self) -> None:
-        self.client = self._new_client()
+    def _create(self, cluster: str | Iterable[str] | None) -> None:
+        self.client = self._new_client(cluster)
         self.client.require_program(CoordinationMachine.program_names)
         self.parts = StoreCaller(self.client), RemoteEvents(self.client, self._config)
 
     @asynccontextmanager
     async def __call__(self) -> AsyncIterator[tuple[StoreCaller, RemoteEvents]]:
         if not hasattr(self, "client"):
-            self._create()
+            self._create(self._addresses)
         client = self.client
         (caller, events) = self.parts
         # Keep no reference to the client after the block. A process can fork safely only after its

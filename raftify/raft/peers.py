@@ -61,6 +61,11 @@ MAX_BLOCKED_NAMES: Final = 1024
 _FINGERPRINT_MARK: Final = "#"
 #: Maximum size of `Peer.metadata` in bytes. Every snapshot contains the metadata of all members.
 MAX_METADATA_BYTES: Final = 1 << 16
+#: The port of a host that `raftify-cli` or RAFTIFY_ADDRESS names without one.
+DEFAULT_PORT: Final = 7171
+#: A host name or an IP address without a port. A number alone is no host: it is a port or a node
+#: id.
+_HOST_WITHOUT_PORT: Final = re.compile(r"(?!\d+$)[\w.-]+|\[[\w:.]+\]", re.ASCII)
 #: A DNS name has at most 253 characters.
 _MAX_ADDRESS_LENGTH: Final = 300
 _HOST_NAME: Final = re.compile(r"(?:[\w-]{1,63}\.)*[\w-]{1,63}\.?", re.ASCII)
@@ -549,7 +554,7 @@ class Address(str):
                 f"invalid address {text!r}: gRPC reserves the name {host!r}; use the full host name"
             )
         if "," in text:
-            raise ConfigError(f"invalid address {text!r}: pass several addresses as a list")
+            raise ConfigError(f"invalid address {text!r}: it must be one 'host:port', not several")
         if not _is_host(host):
             raise ConfigError(
                 f"invalid address {text!r}: write it as 'host:port', for example "
@@ -558,6 +563,43 @@ class Address(str):
         if not (port.isascii() and port.isdigit() and 1 <= int(port) <= 65535):
             raise ConfigError(f"invalid address {text!r}: the port must be from 1 to 65535")
         return cls(text)
+
+
+def split_addresses(argument: str, cluster: str | Iterable[str]) -> list[str]:
+    """Return the addresses in a list, or in a string with commas. The caller parses each one.
+
+    Nodes, clients and `raftify-cli` all read the addresses of a cluster with this function.
+
+    Args:
+        argument: the name of `cluster` in an error.
+
+    Raises:
+        ConfigError: `cluster` has another type, is empty, or has an empty place between commas.
+    """
+    if isinstance(cluster, bytes) or not isinstance(cluster, Iterable):
+        raise ConfigError(
+            f"{argument} must be a list of 'host:port', or a string of them with commas, not "
+            f"{type(cluster).__name__}"
+        )
+    if isinstance(cluster, str):
+        addresses = [part.strip(" ") for part in cluster.split(",")] if cluster else []
+        # "$A,$B,$C" gives this if a variable is not set. Without that member, new nodes could
+        # create a second cluster beside it.
+        if "" in addresses:
+            raise ConfigError(
+                f"{argument} has an empty address in {cluster!r:.200}: add the address, or remove "
+                "the comma"
+            )
+    else:
+        addresses = list(cluster)
+    if not addresses:
+        raise ConfigError(f"{argument} is empty: give the 'host:port' of the members")
+    return addresses
+
+
+def with_port(address: str) -> str:
+    """Add the default port to a host. Return other text unchanged; it is checked later."""
+    return f"{address}:{DEFAULT_PORT}" if _HOST_WITHOUT_PORT.fullmatch(address) else address
 
 
 def reachable_address(argument: str, text: str) -> Address:

@@ -23,7 +23,7 @@ CLIENT = """
 import pathlib, sys
 from raftify import blocking
 secret = pathlib.Path(sys.argv[2]).read_text() if sys.argv[2:] else None
-with blocking.connect(sys.argv[1].split(","), secret=secret, timeout=3600) as cluster:
+with blocking.connect(sys.argv[1], secret=secret, timeout=3600) as cluster:
     with cluster.lock("report"):
         print("has the lock")
 """

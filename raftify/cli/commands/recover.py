@@ -38,7 +38,7 @@ from pathlib import Path
 from typing import Final
 
 from raftify.cli.format import Decoders
-from raftify.cli.options import Commands, add_command, add_connection, with_port
+from raftify.cli.options import Commands, add_command, add_connection
 from raftify.cli.output import (
     key_value_table,
     make_console,
@@ -50,7 +50,7 @@ from raftify.cli.repair.directory import LogSummary, last_log_set_aside, last_te
 from raftify.cli.repair.new_cluster import check_members
 from raftify.errors import NotALogDirectory, Rejected, StorageError
 from raftify.raft.node.start.open_store import open_backend
-from raftify.raft.peers import Membership, reachable_address
+from raftify.raft.peers import Membership, reachable_address, with_port
 from raftify.raft.storage import LogReader, StoreIdentity
 from raftify.raft.storage.records.directory import (
     CONFLICT_FILE,

@@ -36,14 +36,13 @@ from raftify.cli.options import (
     Commands,
     add_command,
     add_connection,
-    address_list,
     check_backup_argument,
     client_config,
 )
 from raftify.cli.output import format_bytes, print_json, print_problem, print_warning
 from raftify.errors import ConfigError, RaftifyError, Rejected, StorageError
 from raftify.errors.text import printable
-from raftify.raft.peers import Address, label_of
+from raftify.raft.peers import Address, label_of, split_addresses, with_port
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.wire.report import NodeReport
 
@@ -131,9 +130,8 @@ def _check_upgrade(arguments: argparse.Namespace, _decoders: Decoders) -> int:
     if not is_file and os.sep in arguments.source:
         raise ConfigError(f"{arguments.source} does not exist: pass a backup, or host:port")
     check_backup_argument(Path(arguments.source))
-    arguments.addresses = [] if is_file else address_list(arguments.source)
-    for address in arguments.addresses:
-        Address.parse(address)
+    addresses = [] if is_file else split_addresses("ADDR", arguments.source)
+    arguments.addresses = [Address.parse(with_port(address)) for address in addresses]
     try:
         with TemporaryDirectory(prefix="raftify-", dir=arguments.temp_dir) as directory:
             outcome, space = asyncio.run(_check(arguments, Path(directory)))

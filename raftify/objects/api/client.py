@@ -7,7 +7,7 @@ encode arguments and to decode results. A command runs on the leader, and a quer
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable
 from typing import Self, cast
 
 from raftify.objects.api.caller import S, StateCaller
@@ -26,7 +26,8 @@ class Client(StateCaller[S]):
     The members must run `state`, a subclass or a base class. Otherwise calls raise PeerRejected.
 
     Args:
-        cluster: `host:port` of one or more members.
+        cluster: `host:port` of one or more members, as a list or as a string with commas. By
+            default from RAFTIFY_ADDRESS.
         secret, insecure, config: see `create_client`.
 
     Raises:
@@ -38,7 +39,7 @@ class Client(StateCaller[S]):
         state: type[S],
         /,
         *,
-        cluster: str | Sequence[str],
+        cluster: str | Iterable[str] | None = None,
         secret: Secrets | None = None,
         insecure: bool = False,
         config: Config | None = None,

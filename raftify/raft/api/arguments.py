@@ -17,7 +17,7 @@ from raftify.raft.config import Config
 from raftify.raft.config.protection import check_protected, with_environment
 from raftify.raft.config.secret import SecretTls
 from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.raft.peers import Address, check_machine_name, reachable_address
+from raftify.raft.peers import Address, check_machine_name, reachable_address, split_addresses
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.transport.grpc_transport import GrpcTransport
@@ -118,16 +118,13 @@ def cluster_settings(
         check_machine_name(name)
     if initial_size is not None:
         check_int("initial_size", initial_size, minimum=1)
-    try:
-        wanted = [cluster] if isinstance(cluster, str) else list(cluster)
-    except TypeError:
-        raise ConfigError(f"cluster must be a list of 'host:port', not {cluster!r:.60}") from None
-    if not wanted:
-        raise ConfigError("cluster is empty: list the addresses of the nodes, also of this one")
+    # A node has no default from RAFTIFY_ADDRESS. An operator sets that variable to work with some
+    # cluster, and a node that is started in the same shell would join it.
+    wanted = split_addresses("cluster", cluster)
     addresses = tuple(dict.fromkeys(reachable_address("cluster", each) for each in wanted))
-    # A single string may be a DNS name with a record for each node. Its response can be incomplete,
-    # so only `initial_size` can show that all nodes of a new cluster have answered.
-    is_dns_name = isinstance(cluster, str) and cluster != address
+    # A string with one address may be a DNS name with a record for each node. Its response can be
+    # incomplete, so only `initial_size` can show that all nodes of a new cluster have answered.
+    is_dns_name = isinstance(cluster, str) and len(addresses) == 1 and addresses[0] != address
     return ClusterSettings(
         addresses=addresses,
         initial_size=initial_size,

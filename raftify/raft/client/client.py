@@ -21,6 +21,7 @@ repetitions, and `membership.py` has most calls that change the membership. With
 from __future__ import annotations
 
 import asyncio
+import os
 import random
 from collections import Counter
 from collections.abc import (
@@ -64,6 +65,7 @@ from raftify.raft.client.session import Session
 from raftify.raft.client.spread_reads import SpreadReads
 from raftify.raft.client.stale_reads import StaleReads
 from raftify.raft.config import Config, TlsConfig
+from raftify.raft.config.load import ADDRESS_VARIABLE
 from raftify.raft.config.protection import Secrets, with_arguments, with_environment
 from raftify.raft.peers import (
     Address,
@@ -76,6 +78,8 @@ from raftify.raft.peers import (
     check_node_id,
     check_peer,
     reachable_address,
+    split_addresses,
+    with_port,
 )
 from raftify.raft.sessions import as_urgent
 from raftify.raft.state_machine import AbstractLogEntry
@@ -103,7 +107,7 @@ class _OpenStream:
 
 
 def create_client(
-    addr: str | Sequence[str],
+    addr: str | Iterable[str] | None = None,
     *,
     timeout: float | None = None,
     cluster_id: str = "",
@@ -122,7 +126,8 @@ def create_client(
     raftify for Rust. That returns the same client.
 
     Args:
-        addr: `host:port` of one or more members.
+        addr: `host:port` of one or more members, as a list or as a string with commas. By default
+            from RAFTIFY_ADDRESS, in which the port 7171 can be omitted, as for `raftify-cli`.
         timeout: default timeout of a call in seconds, including all retries. By default it is
             `Config.proposal_timeout`, and for a change of the membership or of the leader
             `Config.conf_change_request_timeout`.
@@ -139,12 +144,10 @@ def create_client(
     Raises:
         ConfigError: an argument is invalid.
     """
-    if not isinstance(addr, Iterable):
-        raise ConfigError(f"addr must be 'host:port' or a list of them, not {type(addr).__name__}")
-    given = [addr] if isinstance(addr, str) else list(addr)
-    if not given:
-        raise ConfigError("addr is empty: give the address of at least one member of the cluster")
-    seeds = [Address.parse(address) for address in given]
+    if addr is None:
+        seeds = _addresses_from_environment()
+    else:
+        seeds = [Address.parse(each) for each in split_addresses("the cluster's address", addr)]
     settings = with_arguments(config, secret, insecure=insecure)
     if connect is connect_over_grpc:
         settings = with_environment(settings)
@@ -161,6 +164,21 @@ def create_client(
         tls=settings.tls,
         spread_reads=settings.spread_reads,
     )
+
+
+def _addresses_from_environment() -> list[Address]:
+    """Return the addresses in RAFTIFY_ADDRESS. They mean the same as for `raftify-cli`."""
+    value = os.environ.get(ADDRESS_VARIABLE)
+    if not value:
+        raise ConfigError(
+            "the client has no address of a cluster: pass the 'host:port' of its members, or set "
+            f"{ADDRESS_VARIABLE}"
+        )
+    addresses = split_addresses(ADDRESS_VARIABLE, value)
+    try:
+        return [Address.parse(with_port(address)) for address in addresses]
+    except ConfigError as error:
+        raise ConfigError(f"{ADDRESS_VARIABLE}: {error}") from None
 
 
 def _wanted_cluster(argument: str, config: Config) -> str:

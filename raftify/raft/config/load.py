@@ -25,7 +25,8 @@ from raftify.errors.arguments import user_path
 from raftify.raft.peers import InitialRole, Peer, Peers
 
 _PREFIX: Final = "RAFTIFY_"
-#: Variables of `raftify-cli`. They are not settings, but are no error in the environment of a node.
+#: Variables of clients and of `raftify-cli`. They are not settings, but are no error in the
+#: environment of a node.
 ADDRESS_VARIABLE: Final = "RAFTIFY_ADDRESS"
 PROFILE_VARIABLE: Final = "RAFTIFY_PROFILE"
 _NO_SETTINGS: Final = (ADDRESS_VARIABLE, PROFILE_VARIABLE)

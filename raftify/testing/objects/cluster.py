@@ -46,7 +46,7 @@ from raftify.objects.store.replica import Replica
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.config import Config
-from raftify.raft.peers import Address, program_mismatch
+from raftify.raft.peers import Address, program_mismatch, split_addresses
 from raftify.raft.storage.memory import MemStorage
 from raftify.raft.transport.connection.channel import max_payload_bytes
 from raftify.testing.memory_network import MemoryNetwork
@@ -329,8 +329,7 @@ class _Place(NamedTuple):
     @classmethod
     def of_node(cls, arguments: Mapping[str, Any]) -> _Place:
         """Return the place in the arguments of `Raft.open`. An invalid address raises, as there."""
-        cluster = arguments["cluster"]
-        others = [cluster] if isinstance(cluster, str) else cluster
+        others = split_addresses("cluster", arguments["cluster"])
         addresses = [str(Address.parse(each)) for each in (arguments["address"], *others)]
         return cls(addresses, (arguments["config"] or Config).cluster_id)
 

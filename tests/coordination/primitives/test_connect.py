@@ -58,8 +58,8 @@ async def test_a_member_and_a_client_share_locks_and_changes(
 def test_invalid_arguments() -> None:
     with pytest.raises(ConfigError, match="port"):
         connect("host")
-    with pytest.raises(ConfigError, match="as a list"):
-        connect("a:1,b:2")
+    with pytest.raises(ConfigError, match="not several"):
+        connect(["a:1,b:2"])
     with pytest.raises(ConfigError, match="timeout"):
         connect("host:1", timeout=0)
     place: dict[str, Any] = {"address": "host:1", "cluster": "host:1", "data_dir": "unused"}

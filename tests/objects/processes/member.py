@@ -25,7 +25,7 @@ async def main(kind: str, address: str, cluster: str, data_dir: str, runner: str
     async with Node(
         resolve_name(kind),
         address=address,
-        cluster=cluster.split(","),
+        cluster=cluster,
         data_dir=data_dir,
         config=replace(CONFIG, raft_config=raft_config),
         subprocess=runner == "child",
