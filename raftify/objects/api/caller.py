@@ -52,7 +52,7 @@ from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.timeouts import name_timeout
 from raftify.objects.api.upgrading import repeat_while_upgrading, run_through_upgrade
 from raftify.objects.jobs.idempotency import key_header
-from raftify.objects.prefixes import POSITION_QUERY
+from raftify.objects.prefixes import ADMINISTRATOR_PREFIX, POSITION_QUERY
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State
 from raftify.objects.state.tables.table import K, Table, TableKey
@@ -84,6 +84,19 @@ _DEBUGGER_NOTE: Final = (
 )
 
 
+def as_administrator(send: Callable[..., Awaitable[bytes]]) -> Callable[..., Awaitable[bytes]]:
+    """Return a function for a `Session` that marks each request as that of an administrator.
+
+    The role alone does not open the internal commands, because with a secret or without TLS, each
+    caller has it.
+    """
+
+    def send_marked(data: bytes, *, timeout: float | None) -> Awaitable[bytes]:
+        return send(ADMINISTRATOR_PREFIX + data, timeout=timeout)
+
+    return send_marked
+
+
 class StateCaller(Generic[S]):
     """Sends the commands and queries of a `State` class through a node or a client."""
 
@@ -108,10 +121,11 @@ class StateCaller(Generic[S]):
         self._origin = cast("Any", self)
         self._connection: tuple[Raft | RaftServiceClient, Session] | None = None
 
-    def _connect(self, client: RaftServiceClient) -> None:
+    def _connect(self, client: RaftServiceClient, *, is_administrator: bool = False) -> None:
         """Send all calls through `client` from now on, and only to nodes of this class."""
         client.require_program(self._definition.shape.program_names)
-        self._start_session(client, client.request)
+        send = as_administrator(client.request) if is_administrator else client.request
+        self._start_session(client, send)
 
     def _start_session(
         self, target: Raft | RaftServiceClient, send: Callable[..., Awaitable[bytes]]
@@ -186,6 +200,7 @@ class StateCaller(Generic[S]):
             Exception: one of the command's `raises`. Nothing has changed.
             CommandFailed: it raised another exception, or exceeded a limit. Nothing has changed.
             ConfigError: an argument is invalid. Nothing was sent.
+            PermissionDenied: a client has called an internal command, or may only read.
             Rejected: it had no effect, for example with NoLeader, QuotaExceeded, KeyReused or
                 UnsupportedCommand. With Upgrading, the cluster has converted its data until the
                 timeout.

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Self, cast
 
+from raftify.errors.arguments import check_bool
 from raftify.objects.api.caller import S, StateCaller
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.config import Config
@@ -29,6 +30,8 @@ class Client(StateCaller[S]):
         cluster: `host:port` of one or more members, as a list or as a string with commas. By
             default from RAFTIFY_ADDRESS.
         secret, insecure, config: see `create_client`.
+        administrator: allow calls of internal commands, for the script of an operator. With TLS,
+            each `call` then raises PermissionDenied unless the certificate has that role.
 
     Raises:
         ConfigError: an argument is invalid.
@@ -43,11 +46,13 @@ class Client(StateCaller[S]):
         secret: Secrets | None = None,
         insecure: bool = False,
         config: Config | None = None,
+        administrator: bool = False,
     ) -> None:
         config = with_arguments(config, secret, insecure=insecure)
         super().__init__(state, config)
+        self._is_administrator = check_bool("administrator", administrator)
         self._client = create_client(cluster, config=config)
-        self._connect(self._client)
+        self._connect(self._client, is_administrator=administrator)
 
     @property
     def raft(self) -> RaftServiceClient:

@@ -23,9 +23,9 @@ check: it uses only nodes with its `program_names`.
 ends the watches, the reads, the pipeline and the threads.
 
 `Member` has the calls of a `Node` without its start and stop, so that the test tools can use it,
-too. Unlike a client, it can read with a function such as a lambda, and its watches use the local
-`ChangeHistory`. It adds `ready`, and refuses a `Config` whose `max_proposal_bytes` is too small for
-a batch of commands.
+too. Unlike a client, it can call internal commands and read with a function such as a lambda, and
+its watches use the local `ChangeHistory`. It adds `ready`, and refuses a `Config` whose
+`max_proposal_bytes` is too small for a batch of commands.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from raftify.errors import (
 )
 from raftify.errors.debuggers import DebuggableTimeout
 from raftify.errors.timeouts import timed_out
-from raftify.objects.api.caller import R, S, StateCaller
+from raftify.objects.api.caller import R, S, StateCaller, as_administrator
 from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRunner, EffectRuns
 from raftify.objects.jobs.operation import checked_step, pause_at_start, report_jobs
 from raftify.objects.jobs.survival import SurvivalReports
@@ -268,7 +268,7 @@ class MemberService:
             if not caller.is_administrator:
                 raise PermissionDenied("only an administrator can see the arguments of jobs")
             return self._answer_administrator(data)
-        return self._pipeline.request(data, caller.owner)
+        return self._pipeline.request(data, caller)
 
     async def _answer_administrator(self, data: bytes) -> bytes:
         """Answer a `PageRequest` linearizably, and with the arguments of the jobs."""
@@ -399,7 +399,7 @@ class Member(StateCaller[S]):
         service = MemberService(
             raft, self._definition, self._config, environment, logger, self._own_queries
         )
-        self._start_session(raft, service.send_request)
+        self._start_session(raft, as_administrator(service.send_request))
         self._origin._service = service
         return service
 

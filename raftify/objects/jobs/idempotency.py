@@ -19,6 +19,7 @@ Invariants:
   at most once for each key within `KEY_SECONDS`.
 - Only a return value or an exception in the command's `raises` is stored. After another failure the
   key stays unused, because a repetition can succeed.
+- A client does not get the stored result of an internal command, even if it knows the key.
 - Results above 16 KiB may have 256 MiB in total. Beyond that, the first call still gets its result,
   but the key is stored without it. A repetition gets OutcomeUnknown instead of running.
 - The stored result counts for the size limit of the transaction. So a command with a very large
@@ -34,12 +35,24 @@ from typing import Final
 
 from msgspec import Struct, msgpack
 
-from raftify.errors import CommandFailed, ConfigError, KeyReused, OutcomeUnknown, UnsupportedCommand
+from raftify.errors import (
+    CommandFailed,
+    ConfigError,
+    KeyReused,
+    OutcomeUnknown,
+    PermissionDenied,
+    UnsupportedCommand,
+)
 from raftify.errors.arguments import text
 from raftify.objects.prefixes import KEY_PREFIX
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
-from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES, CommandOutcome, run_command
+from raftify.objects.state.transaction import (
+    MAX_TRANSACTION_BYTES,
+    CommandOutcome,
+    check_internal,
+    run_command,
+)
 from raftify.objects.store.jobs import TIME
 from raftify.objects.store.records import FRAMEWORK, Changes, Reader, after_prefix, read_head
 from raftify.objects.values.equality import call_digests
@@ -117,8 +130,10 @@ def run_with_key(
     try:
         name, arguments = split_call(call)
         method = definition.commands.get(name)
+        if method is not None:
+            check_internal(method, context)
         digests = call_digests(name, method.arguments if method else ANY, arguments)
-    except UnsupportedCommand as error:
+    except (UnsupportedCommand, PermissionDenied) as error:
         return _without_changes(encode_failure(error))
     records: dict[bytes, bytes | None] = {}
     now = context.elapsed - read_head(view).paused

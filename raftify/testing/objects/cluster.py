@@ -166,7 +166,7 @@ class MemoryCluster:
         self._stack.callback(self.clock._drivers.clear)
         self._stack.enter_context(patch.object(MemoryCluster, "_is_active", new=True))
         connection = property(
-            lambda caller: self._member(caller).connection,
+            self._connection_of,
             lambda caller, value: vars(caller).update(_connection=value),
         )
         shared: dict[str, Any] = {
@@ -236,6 +236,14 @@ class MemoryCluster:
     async def _run(self, node: Node[Any]) -> AsyncIterator[None]:
         _OnLoop(node.monitor, self._loop).follow(node.raft.monitor)
         yield
+
+    def _connection_of(self, caller: StateCaller[Any]) -> tuple[_OnLoop, ...]:
+        member = self._member(caller)
+        is_client = isinstance(caller, Client) and not caller._is_administrator
+        connection: tuple[_OnLoop, ...] = (
+            member.client_connection if is_client else member.connection
+        )
+        return connection
 
     def _view(self, node: Node[Any]) -> _OnLoop:
         member = self._member(node).with_options(timeout=node._timeout, stale=node._is_stale)
@@ -368,6 +376,8 @@ async def _query_as_client(client: Client[Any], data: bytes, timeout: float) -> 
 class _MemoryMember(Member[Any]):
     #: `_connection`, for other threads.
     connection: tuple[_OnLoop, ...]
+    #: The same for a `Client`. Its session cannot call internal commands.
+    client_connection: tuple[_OnLoop, ...]
     driver: _MemberDriver
     #: Stops the member.
     stack: AsyncExitStack
@@ -414,6 +424,9 @@ async def _start(kind: Any, storage: MemStorage, clock: Clock, loop: _LoopThread
         while not service._shapes.is_done():  # noqa: ASYNC110 - another thread stores the shape
             await asyncio.sleep(0.001)
     member.connection = tuple(_OnLoop(part, loop) for part in member._connected())
+    client = StateCaller(kind)
+    client._start_session(raft, service.send_request)
+    member.client_connection = tuple(_OnLoop(part, loop) for part in client._connected())
     clock._drivers.append(driver)
     return member
 

@@ -238,6 +238,7 @@ def check(
     large, and the commands of which no call succeeded.
 
     Timers and periodic commands run in the pauses between the calls, and must raise nothing.
+    An internal command runs only as a job, or when another command calls it.
     Effects do not run. They end in any order, with a value of their return hint or with a failure.
 
     Args:
@@ -283,12 +284,14 @@ class _Search:
     """Generates the steps of all seeds, and notes which methods they have reached."""
 
     def __init__(self, definition: Definition, strategies: Mapping[str, Any]) -> None:
-        self._methods = [*definition.commands.values(), *definition.queries.values()]
-        self._examples = examples_by_name(self._methods, strategies)
+        methods = [*definition.commands.values(), *definition.queries.values()]
+        #: The methods that a client can call.
+        self._methods = [method for method in methods if not method.is_internal]
+        self._examples = examples_by_name(methods, strategies)
         self._without_arguments: dict[str, ConfigError] = {}
         self._failed_draws: Counter[str] = Counter()
         self._called: set[str] = set()
-        self._untested = {method.label for method in definition.commands.values()}
+        self._untested = {method.label for method in self._methods if method.kind == "command"}
         self._large_field = ""
 
     def explore(self, run: _Run) -> None:
@@ -299,10 +302,15 @@ class _Search:
         # With long pauses in all seeds, each deadline would pass before the next use of its record.
         pauses = _PAUSES[: random.randint(3, len(_PAUSES))]
         run.check_invariant("in the initial state")
-        for number, method in enumerate(random.choices(self._methods, weights, k=_CALLS)):
+        methods: list[Method | None] = [None] * _CALLS  # a class can have only jobs
+        if self._methods:
+            methods = [*random.choices(self._methods, weights, k=_CALLS)]
+        for number, method in enumerate(methods):
             if pause := random.choice(pauses):
                 run.perform(pause)
             _end_some_effects(run, random, generator)
+            if method is None:
+                continue
             try:
                 call = _Call(f"_r{number}_", method, generator.draw(method, run.results))
             except ConfigError as error:
