@@ -20,8 +20,8 @@ from typing import Any
 
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import blocking_method, convert, describe
-from raftify.coordination.primitives.connection import is_temporary
-from raftify.coordination.primitives.leases import Lease
+from raftify.concurrency.leases.backend import is_temporary
+from raftify.concurrency.leases.lease import Lease
 from raftify.coordination.primitives.maps import Map, V
 from raftify.coordination.store.callers import R
 from raftify.errors import RaftifyError

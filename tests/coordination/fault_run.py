@@ -13,9 +13,10 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import closing, nullcontext, suppress
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 from raftify import ChangesLost, Cluster, Config, Lease, RaftifyError, WaitTimeout
+from raftify.coordination.primitives.connection import OwnKey
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.operations import Compare, Put, Txn, TxnOp
 from raftify.coordination.store.state import Coordination
@@ -99,7 +100,7 @@ class FaultRun:
         self.holders.append((name, node.process, lease))
         if count == 1 and self.next_holder and not self.next_holder.done():
             self.next_holder.set_result(node)
-        is_holder = Compare(lease._own.key, "create_revision", "==", lease.token)
+        is_holder = Compare(cast("OwnKey", lease._own).key, "create_revision", "==", lease.token)
         write = Txn((is_holder,), (TxnOp(put=Put(name.encode(), b"%d" % lease.token)),))
         for _ in range(2):
             await self.members.callers[node].call(Coordination.txn, write)
@@ -180,7 +181,7 @@ class FaultRun:
             if process.alive and not process.paused and not lease.lost.is_set():
                 newest = max(self.world.running(), key=lambda node: node.runtime.state.applied)
                 state = newest.machine.state
-                stored = state.leases.get(lease._own.lease)
+                stored = state.leases.get(cast("OwnKey", lease._own).lease)
                 left = stored.deadline - state.clock.elapsed if stored else 0
                 relied = process.run(lease._validity.remaining)
                 self.check("the holder's time ends first", relied <= left)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from examples.support.children import TOP
-from raftify.coordination.primitives import leases
+from raftify.concurrency.leases import lease as leases
 from raftify.coordination.store import key_values as store
 from raftify.coordination.store.state import Coordination
 from raftify.coordination.store.watches import WatchHub

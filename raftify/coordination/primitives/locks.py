@@ -2,58 +2,40 @@
 
 A client requests a lock with one command, which creates a key with a new lease. The revision of
 this key is the client's *token*. The first `count` keys of a lock are its holders, and the later
-keys are its waiters. `store/state.py` keeps this order, and `leases.py` renews the leases. A waiter
-already renews its lease, so the key of a dead waiter expires like that of a dead holder.
+keys are its waiters. `store/state.py` keeps this order. `concurrency/leases/locks.py` has the
+rules of the client, which the locks of a `State` class share.
 
 Example: the tokens 7, 8 and 9 request a lock with `count=1`. Token 7 holds it at once. Token 9
 watches only the key of token 8, so the release of token 7 wakes only token 8. If token 8 gives up
 instead, token 9 reads its position again, and then watches token 7.
 
-A waiter that loses its lease requests the lock again, at the end of the order. After `wait`
-seconds, a waiter raises WaitTimeout. If a holder loses its lease, its `with` block is not
-interrupted: `Lease.lost` is set, and the end of the block raises LeaseLost, unless the block has
-raised another exception.
-
 An election is a lock whose holder is the leader among the workers of a program. It has no relation
 to the leader of Raft. The value of the key is the worker's name, which `Election.leader` reads and
 `Election.watch` follows. Unlike a lock, `Election.run` cancels its work when the lease is lost, and
 campaigns again. It also repeats its request after temporary errors.
-
-Invariants:
-
-- A block begins only if the store has confirmed the position as a holder, and the lease is still
-  valid.
-- A wait that fails or is cancelled releases its key.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
+from functools import partial
 from inspect import isawaitable
 from itertools import groupby
 
-from raftify.concurrency.backoff import Backoff
+from raftify.concurrency.leases.backend import LOGGER, is_temporary
+from raftify.concurrency.leases.lease import Lease, LeaseValidity
+from raftify.concurrency.leases.locks import Contender, FairLock
 from raftify.concurrency.watch import ClusterWatch
-from raftify.coordination.primitives.blocks import LeaseManager
-from raftify.coordination.primitives.connection import (
-    LOGGER,
-    MIN_TTL,
-    RETRY_INTERVAL,
-    Connection,
-    WaitLimit,
-    check_seconds,
-    is_temporary,
-)
-from raftify.coordination.primitives.leases import Lease, LeaseValidity
+from raftify.coordination.primitives.connection import Connection, OwnKey
 from raftify.coordination.store.callers import R
 from raftify.coordination.store.operations import StoredKey, prefix_end
 from raftify.coordination.store.state import RESERVED_NAMES, Coordination, LockPosition, lock_of
-from raftify.errors import ConfigError, LeaseLost, RaftifyError
+from raftify.errors import ConfigError, RaftifyError
 from raftify.errors.arguments import check_int, text
 
 
-class Lock(LeaseManager[Lease]):
+class Lock(FairLock[Lease]):
     """A fair lock or semaphore; see `Cluster.lock`. Its `with` block provides a `Lease`.
 
     The lock belongs to one block, which can end in another task or thread. Tasks or threads can
@@ -79,66 +61,30 @@ class Lock(LeaseManager[Lease]):
                 f"the keys below {first + '/'!r} are reserved for maps and queues: "
                 f"use another name, such as {'locks/' + name!r}"
             )
+        super().__init__(name, ttl, wait)
         self._connection = connection
-        self._name = name
-        self._ttl = check_seconds("ttl", ttl, MIN_TTL)
         self._count = check_int("count", count, 1)
-        self._wait = None if wait is None else check_seconds("wait", wait)
         #: The value of the key. If it is empty, the key has the host name and the process id.
         self._holder = ""
-        super().__init__(f"the lock {name!r}")
 
-    async def _acquire(self) -> Lease:
+    async def _request(self) -> Contender[Lease]:
         connection = self._connection
-        limit = WaitLimit(self._wait, f"{self._what} was not free")
         holder = self._holder or connection.process_name()
         arguments = self._name, self._ttl, self._count, holder.encode()
-        backoff = Backoff(connection.random)
-        while True:
-            validity = LeaseValidity(self._ttl)
-            position = await connection.acquire(self._what, Coordination.request_lock, *arguments)
-            lease = Lease(connection, self._what, position.own, validity)
-            try:
-                if position.blockers or not lease._is_valid():
-                    async with limit.applied(), lease._until_lost():
-                        await self._wait_for_predecessors(lease, position)
-            except BaseException:
-                lease._release("unused")
-                # Wait briefly, so that the key is usually gone when the caller gets the exception.
-                # A slower release continues in the background.
-                await lease._released(RETRY_INTERVAL)
-                raise
-            if lease._is_valid():
-                return lease
-            lease._release("unused")
-            LOGGER.warning("lost its place among the waiters for %s", lease._what)
-            # The delay grows, because an overloaded cluster can be the reason for the loss.
-            await limit.sleep(backoff.next_delay(self._ttl))
+        validity = LeaseValidity(self._ttl)
+        position = await connection.acquire(self._what, Coordination.request_lock, *arguments)
+        lease = Lease(connection, self._what, OwnKey(connection, position.own), validity)
+        if not position.blockers:
+            return Contender(lease, None)
+        return Contender(lease, partial(self._wait_for_predecessors, lease.token, position))
 
-    async def _check_release(self, lease: Lease, *, has_failed: bool) -> None:
-        if lease._spare_seconds:
-            # The lease was valid until the end of the block. So the lock was lost only if the
-            # release finds no key. A failed or slow release is no loss, and continues in the
-            # background.
-            attempt = await lease._released(lease._spare_seconds)
-            if not attempt.done() or attempt.cancelled() or attempt.exception() or attempt.result():
-                return
-        LOGGER.warning("lost the lease of %s", lease._what)
-        if not has_failed:
-            raise LeaseLost(
-                f"the lease of {lease._what} ended before the block, so another client may have "
-                "held the lock at the same time"
-            )
-
-    async def _wait_for_predecessors(self, lease: Lease, position: LockPosition | None) -> None:
-        """Wait until the contender is a holder. End `lease` if its key was deleted."""
+    async def _wait_for_predecessors(self, token: int, position: LockPosition | None) -> bool:
         while position and position.blockers:
             await self._connection.next_events(*position.blockers, position.revision)
             position = await self._connection.read_with_retries(
-                Coordination.lock_position, self._name, lease.token, self._count
+                Coordination.lock_position, self._name, token, self._count
             )
-        if position is None:
-            lease._end()
+        return position is not None
 
 
 class _Term(Lock):

@@ -35,14 +35,9 @@ from typing import Any, Final, Generic, Literal, TypeVar, overload
 import msgspec
 
 from raftify.concurrency.backoff import Backoff
+from raftify.concurrency.leases.waits import MIN_TTL, WaitLimit, check_seconds
 from raftify.concurrency.watch import ClusterWatch
-from raftify.coordination.primitives.connection import (
-    MIN_TTL,
-    Connection,
-    WaitLimit,
-    call,
-    check_seconds,
-)
+from raftify.coordination.primitives.connection import Connection, call
 from raftify.coordination.store.operations import Range, RevisionCompacted, StoredKey, prefix_end
 from raftify.coordination.store.state import Coordination
 from raftify.errors import ChangesLost, ConfigError, ProposalTooLarge, VersionConflict

@@ -34,16 +34,11 @@ from functools import partial
 from typing import Final, Generic
 
 from raftify.concurrency.backoff import Backoff
-from raftify.coordination.primitives.blocks import LeaseManager
-from raftify.coordination.primitives.connection import (
-    MIN_TTL,
-    Connection,
-    WaitLimit,
-    call,
-    check_seconds,
-    is_temporary,
-)
-from raftify.coordination.primitives.leases import Lease, LeaseValidity
+from raftify.concurrency.leases.backend import is_temporary
+from raftify.concurrency.leases.blocks import LeaseManager
+from raftify.concurrency.leases.lease import Lease, LeaseValidity
+from raftify.concurrency.leases.waits import MIN_TTL, WaitLimit, check_seconds
+from raftify.coordination.primitives.connection import Connection, OwnKey, call
 from raftify.coordination.primitives.maps import JsonCodec, Map, V
 from raftify.coordination.store.operations import Range, prefix_end
 from raftify.coordination.store.state import Coordination, prefix_of
@@ -221,16 +216,17 @@ class Queue(Generic[V]):
             taken = await connection.acquire(self._what, Coordination.take, *arguments)
             self._idle = None if taken.own else (backoff, max_delay)
             if taken.own:
-                job = Job[V](connection, self._what, taken.own, validity)
+                own = OwnKey(connection, taken.own)
+                job = Job[V](connection, self._what, own, validity)
                 if job._is_valid():
                     break
                 job._release("unused")  # the response has taken longer than `ttl`
             await self._wait_for_item(taken.revision, limit, max_delay)
             max_delay = backoff.next_delay()
         job._attempt = taken.attempt
-        job._retry_delay = retry_delay
+        own.retry_delay = retry_delay
         try:
-            job._item = self._codec.decode(taken.value, taken.own.key)
+            job._item = self._codec.decode(taken.value, own.key)
         except Exception:
             job._release("failed")
             await job._released()

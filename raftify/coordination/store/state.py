@@ -57,6 +57,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Literal, NamedTuple
 
+from raftify.concurrency.leases.backend import BlockEnd
 from raftify.coordination.store.key_values import EXPIRY_STEPS, MAX_TTL, KeyValueStore
 from raftify.coordination.store.operations import (
     DeleteRange,
@@ -100,10 +101,6 @@ _PAGE_BYTES: Final = 1 << 20
 _QUEUE_KEY: Final = re.compile(rb"queues/[^/]*/(items|ready|taken|dead)/")
 #: `lock_page` returns at most these bytes of a contender's value.
 _OWNER_BYTES: Final = 200
-
-#: How the `with` block of a job has ended: "done" normally, "failed" with an exception, "stopped"
-#: with a cancellation or an exit of the program. With "unused", the block has not begun.
-BlockEnd = Literal["done", "failed", "stopped", "unused"]
 
 
 class LockPosition(NamedTuple):

@@ -16,7 +16,7 @@ from dataclasses import make_dataclass
 from functools import partial
 from random import Random
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, cast
 from unittest.mock import patch
 
 import pytest
@@ -33,7 +33,8 @@ from raftify import (
     WaitTimeout,
     connect,
 )
-from raftify.coordination.primitives import leases
+from raftify.concurrency.leases import lease as leases
+from raftify.coordination.primitives.connection import OwnKey
 from raftify.coordination.store import state
 from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.operations import ALL, DeleteRange, Put, Txn, TxnOp
@@ -215,7 +216,7 @@ async def test_a_block_ends_only_its_lease_in_any_task(
     await anext(generator, None)  # in the task that has begun the second block
     await asyncio.sleep(5)
     assert (first.lost.is_set(), second.lost.is_set()) == (True, False)
-    assert [*probe.state.leases] == [second._own.lease]
+    assert [*probe.state.leases] == [cast("OwnKey", second._own).lease]
     await asyncio.create_task(stack.aclose())
 
 
@@ -252,7 +253,7 @@ async def test_a_kept_exit_method_ends_the_block_of_its_object(
             stack.push_async_callback(lock.__aexit__, None, None, None)
     await stacks[0].aclose()
     await asyncio.sleep(5)
-    assert [*probe.state.leases] == [held[1]._own.lease]
+    assert [*probe.state.leases] == [cast("OwnKey", held[1]._own).lease]
     await stacks[1].aclose()
 
 
@@ -500,7 +501,7 @@ async def test_an_item_follows_the_taken_one_with_its_key(
             if end == "dead":
                 raise KeyError
             if end == "deleted":
-                key = job._own.key.replace(b"taken", b"items")
+                key = cast("OwnKey", job._own).key.replace(b"taken", b"items")
                 await probe.call(Coordination.delete, DeleteRange(key))
             await asyncio.sleep(3 if end == "expired" else 0)
     job = await use(queue.take(wait=11))

@@ -18,6 +18,7 @@ import pytest
 from msgspec import msgpack
 
 from raftify import errors
+from raftify.concurrency.leases.backend import BlockEnd
 from raftify.coordination.store import protocol, snapshot
 from raftify.coordination.store.key_values import EntryClock
 from raftify.coordination.store.machine import CoordinationMachine
@@ -33,7 +34,7 @@ from raftify.coordination.store.operations import (
     TxnOp,
 )
 from raftify.coordination.store.quota import LEASE_BYTES, Limits, ResultSize, stored_size
-from raftify.coordination.store.state import BlockEnd, Coordination, lock_key
+from raftify.coordination.store.state import Coordination, lock_key
 from raftify.coordination.store.steps import finish
 from raftify.testing import StateMachineSuite
 from tests.support.coordination import ServiceMembers, simulated_service

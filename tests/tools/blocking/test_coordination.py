@@ -22,7 +22,7 @@ import pytest
 import raftify
 from raftify import blocking
 from raftify.blocking import loop_thread
-from raftify.coordination.primitives.blocks import LeaseManager
+from raftify.concurrency.leases.blocks import LeaseManager
 from raftify.coordination.store.operations import ALL, DeleteRange
 from raftify.coordination.store.state import Coordination
 from raftify.errors import ConfigError, NoLeader, ProposalTooLarge

@@ -1,7 +1,7 @@
 """Lease: renews the lease of a lock, an election or a job, and reports its loss.
 
-A `Lease` is the client's object for one lease in the store. It provides the fencing `token` and the
-event `lost`. A job is an item that a worker has taken from a queue.
+A `Lease` is the client's object for one lease in the cluster. It provides the fencing `token` and
+the event `lost`. A job is an item that a worker has taken from a queue of the coordination service.
 
 The cluster ends a lease at the earliest one TTL after its last renewal, and gives the lock to the
 next client. The holder must notice the loss before that, even if it cannot reach the cluster. So
@@ -18,8 +18,7 @@ one of them has less than 70 % of the TTL left. A lease ends in this process at 
 events:
 
 - Its local deadline passes. Time in which the machine was suspended counts, too.
-- A renewal or the watch of its key shows that the cluster has deleted the lease or the key. A
-  permanent error of this watch has the same effect.
+- A renewal or `LeaseRecord.wait_for_loss` shows that the cluster has deleted its record.
 - Its `with` block ends, or the wait for its lock is given up. The lease is then also released in
   the cluster.
 - Its `with` block can no longer end, because `__exit__` was interrupted or freed (see `blocks.py`).
@@ -41,14 +40,18 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from functools import partial
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from raftify.concurrency.event_loop import monotonic
-from raftify.coordination.primitives.connection import LOGGER, RELEASE_TASK, Connection, call
-from raftify.coordination.store.operations import Range, StoredKey
-from raftify.coordination.store.state import BlockEnd, Coordination
+from raftify.concurrency.leases.backend import (
+    LOGGER,
+    RELEASE_TASK,
+    BlockEnd,
+    LeaseBackend,
+    LeaseRecord,
+)
 from raftify.errors import NodeStopped, RaftifyError
 
 E = TypeVar("E", asyncio.Event, threading.Event)
@@ -61,11 +64,11 @@ _CHECK_INTERVAL: Final = 0.25
 #: The shortest suspend that counts, in seconds. A smaller difference between the two clocks comes
 #: from reading them one after the other.
 _MIN_SUSPEND: Final = 0.1
-#: Seconds until a lease begins to watch its key. A lock that is released earlier needs no watch.
+#: Seconds until a lease begins to watch its record. A shorter block needs no watch.
 _WATCH_DELAY: Final = 0.05
-#: The maximum number of leases in one `renew_leases`. An id has up to 9 bytes, and only an entry of
-#: up to 4,000 bytes is urgent; see `Raft.session`.
-_BATCH: Final = 400
+#: The maximum number of leases in one renewal. An id of the coordination service has up to 9
+#: bytes, and only an entry of up to 4,000 bytes is urgent; see `Raft.session`.
+RENEWAL_BATCH: Final = 400
 
 
 def _suspended_seconds() -> float:
@@ -111,18 +114,16 @@ class Renewal:
     only a few log entries.
     """
 
-    def __init__(self, connection: Connection, ttl: float) -> None:
+    def __init__(self, connection: LeaseBackend[Any], ttl: float) -> None:
         self._connection = connection
         self._ttl = ttl
-        # A call that hangs must leave time for another attempt before the deadline.
-        self._caller = connection.caller.with_timeout(ttl / 3)
-        #: The leases, each with its id in the store.
-        self.leases: dict[Lease, int] = {}
+        #: The leases, each with its record in the cluster.
+        self.leases: dict[Lease, LeaseRecord] = {}
         self._task = connection.spawn(self._run())
         connection.renewals[ttl] = self
 
     def discard(self, lease: Lease) -> None:
-        if self.leases.pop(lease, 0) and not self.leases:
+        if self.leases.pop(lease, None) and not self.leases:
             del self._connection.renewals[self._ttl]
             self._task.cancel()
 
@@ -132,12 +133,14 @@ class Renewal:
                 for lease in [each for each in self.leases if not each._has_owner()]:
                     lease._abandon("its `with` block was interrupted or freed before its end")
                 items = [*self.leases.items()]
-                batches = (items[i : i + _BATCH] for i in range(0, len(items), _BATCH))
+                batches = (
+                    items[i : i + RENEWAL_BATCH] for i in range(0, len(items), RENEWAL_BATCH)
+                )
                 await asyncio.gather(*(self._renew(dict(batch)) for batch in batches))
             # Check often: a failed renewal must be repeated, and a new lease can be due earlier.
             await asyncio.sleep(self._ttl / 20)
 
-    async def _renew(self, leases: dict[Lease, int]) -> None:
+    async def _renew(self, leases: dict[Lease, LeaseRecord]) -> None:
         """Renew one batch. Extend the renewed leases, and end those that no longer exist.
 
         After an error, the leases keep their deadlines, and `_run` tries again. NodeStopped ends
@@ -145,13 +148,14 @@ class Renewal:
         """
         validity = LeaseValidity(self._ttl)
         try:
-            renewed = {*await call(self._caller, Coordination.renew_leases, [*leases.values()])}
+            # A call that hangs must leave time for another attempt before the deadline.
+            renewed = {*await self._connection.renew([*leases.values()], self._ttl / 3)}
         except NodeStopped:
             renewed = set()
         except RaftifyError:
             return
-        for lease, lease_id in leases.items():
-            if lease_id in renewed:
+        for lease, record in leases.items():
+            if record in renewed:
                 lease._validity = validity
             else:
                 lease._end()
@@ -160,18 +164,13 @@ class Renewal:
 class Lease:
     """The ownership of a lock, or the leadership in an election. It is renewed automatically."""
 
-    #: Seconds until a failed job is repeated.
-    _retry_delay = 0.0
-
     def __init__(
-        self, connection: Connection, what: str, own: StoredKey, validity: LeaseValidity
+        self, connection: LeaseBackend[Any], what: str, own: LeaseRecord, validity: LeaseValidity
     ) -> None:
         self._connection = connection
-        #: The key that the lease holds: that of a contender, or that of a taken item.
         self._own = own
         self._validity = validity
         self._what = f"{what} with token {self.token}"
-        self._caller = connection.caller
         self._pid = os.getpid()
         self._loop = asyncio.get_running_loop()
         #: Tells whether the block can still end. It is always True before the block begins.
@@ -186,7 +185,7 @@ class Lease:
         #: The timeout by which `_end` cancels the block of `_until_lost`.
         self._scope: asyncio.Timeout | None = None
         self._renewal = connection.renewals.get(validity.ttl) or Renewal(connection, validity.ttl)
-        self._renewal.leases[self] = own.lease
+        self._renewal.leases[self] = own
         #: The tasks and timers that `_end` cancels. Optimized: the watch begins as a timer, which
         #: costs far less than a task, so a short block starts no watch.
         self._tasks: list[asyncio.Task[None] | asyncio.TimerHandle] = [
@@ -204,13 +203,13 @@ class Lease:
         enter in another order, and a lower token can stay valid. Do not use their tokens for
         fencing.
         """
-        return self._own.create_revision
+        return self._own.token
 
     @property
     def lost(self) -> asyncio.Event:
         """An event that is set when the lease can no longer be relied on.
 
-        It is set before the lease expires, soon after its key is deleted, and at the end of the
+        It is set before the lease expires, soon after its record is deleted, and at the end of the
         block. A frozen process sees it too late. Only `token` protects other systems in that case.
         In a forked process it is set, because only the parent holds the lease.
         """
@@ -247,15 +246,14 @@ class Lease:
         if self._releasing is None:
             self._spare_seconds = self._validity.remaining() if self._is_valid() else 0
             self._end()
-            arguments = self._own.lease, outcome, self._retry_delay
-            attempt = partial(call, self._caller, Coordination.release, *arguments)
+            attempt = partial(self._own.release, outcome)
             release = self._connection.release(self._what, attempt)
             self._releasing = self._connection.spawn(release, RELEASE_TASK)
 
     async def _released(self, timeout: float | None = None) -> asyncio.Task[bool]:
         """Wait up to `timeout` seconds for the first attempt of the release, and return its task.
 
-        The result of the task is False if the cluster had already deleted the key.
+        The result of the task is False if the cluster had already deleted the record.
         """
         assert self._releasing is not None
         await asyncio.wait([self._releasing], timeout=timeout)
@@ -296,19 +294,5 @@ class Lease:
         self._tasks.append(self._connection.spawn(self._watch()))
 
     async def _watch(self) -> None:
-        """End the lease when its key is deleted or gets another lease, for example by `etcdctl`."""
-        connection = self._connection
-        key = self._own.key
-        revision = self.token
-        kvs: tuple[StoredKey, ...] = (self._own,)
-        # A permanent error also ends the lease, because a deletion could no longer be noticed.
-        with suppress(RaftifyError):
-            while kvs and (kvs[0].create_revision, kvs[0].lease) == (self.token, self._own.lease):
-                if events := await connection.next_events(key, b"", revision):
-                    revision = events[-1].current.mod_revision
-                    kvs = (events[-1].current,)
-                else:
-                    found = await connection.read_with_retries(Coordination.range, Range(key))
-                    revision = found.revision
-                    kvs = found.kvs
+        await self._own.wait_for_loss()
         self._end()

@@ -1,11 +1,11 @@
 """LeaseManager: the context manager of locks and jobs. Each `with` block owns one lease.
 
-A *block* is one execution of a `with` statement, and a *manager* is its `LeaseManager`: a `Lock`,
+A *block* is one execution of a `with` statement, and a *manager* is its `LeaseManager`: a lock,
 or the result of `Queue.take`. The manager acquires a lease when the block begins. At the end, it
 releases the lease, and reports whether the block was done, has failed or was stopped. The
-subclasses in `locks.py` and `queues.py` acquire the lease and check the release.
+subclasses, such as `FairLock` (`locks.py`), acquire the lease and check the release.
 
-A background task (`leases.py`) renews a lease until its block ends, so that end must never be
+A background task (`lease.py`) renews a lease until its block ends, so that end must never be
 missed or mistaken. There are two problems. Threads and tasks can share one `Lock`, and Python does
 not tell `__exit__` which block ends. The current thread is no answer, because a block can end in
 another thread or task. Also, a signal can raise an exception in `__exit__` before its first line.
@@ -46,8 +46,8 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Generic, TypeVar, cast
 
-from raftify.coordination.primitives.leases import Lease
-from raftify.coordination.store.state import BlockEnd
+from raftify.concurrency.leases.backend import BlockEnd
+from raftify.concurrency.leases.lease import Lease
 from raftify.errors import ConfigError
 
 F = TypeVar("F", bound=Callable[..., Any])
