@@ -11,7 +11,7 @@ saved.py       saves mutable objects, and restores them in place
 shape.py       the fields of a class, and the description of them that the store keeps
 comparison.py  decides whether a new release can read the stored records
 plain.py       works on the plain data of another release, with layouts instead of classes
-display.py     shows keys and records without the user's class
+json/          converts values to JSON and back, with or without the user's class
 
 A hint is a type annotation. Plain data is what MessagePack can store. A shape describes the fields
 and the types of a `State` class.

@@ -21,8 +21,8 @@ TARGETS = {
     "protobuf": ("wire", r"raft\.wire|confchange_codec|raft\.peers"),
     "metadata": ("wire", r"protocol\.handshake|raft\.peers"),
     "core": ("wire", r"raftify\.core"),
-    "results": ("responses", r"objects\.(watch|values\.(keys|display))|\.protocol|\.entries"),
-    "command_line": ("responses", r"cli\.|wire\.report|cluster_status|values\.(keys|display)"),
+    "results": ("responses", r"objects\.(watch|values\.(keys|json))|\.protocol|\.entries"),
+    "command_line": ("responses", r"cli\.|wire\.report|cluster_status|values\.(keys|json)"),
     "snapshots": ("files", r"store\.(snapshot|replica)|raft\.sessions|backup_file|_receiver"),
     "certificates": ("files", r"connection\.authority|config\.secret"),
 }

@@ -415,6 +415,10 @@ class EnumForm(Form):
     def fits(self, plain: Any) -> bool:
         return wire_of(plain) == Extension.MEMBER and bytes(plain.data) in self._members
 
+    def members(self) -> list[Enum]:
+        """Return the members that the hint allows, without the sums of flags."""
+        return [*self._members.values()]
+
     def _combine(self, joined: bytes) -> Any:
         """Return the combination of the flags whose names are joined by "|", or raise Mismatch."""
         names = {*joined.split(b"|")} - {b""}

@@ -1,0 +1,149 @@
+"""MethodJson: converts the arguments, the result and the exceptions of a method to JSON and back.
+
+A caller in another language sends JSON. `encode_call` turns it into the bytes of an ordinary call,
+so the same limits, validators and idempotency keys apply. For example:
+
+    deposit = MethodJson(method)
+    call = deposit.encode_call('{"account": "ann", "amount": "12.50"}')
+    ...
+    deposit.show_result(method.decode_result(result))     # '"112.50"'
+
+Creating a `MethodJson` walks all types of the method, so keep it. It can be used by any thread.
+
+Invariants:
+
+- No code of the user's classes runs here. The leader runs it when it decodes the call.
+- The work for a text is limited like that for the bytes of a call (`forms/budget.py`). It can still
+  take a second, so a large text must not be converted on the event loop.
+- An error names the argument, and never contains its value.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from msgspec import MsgspecError, Raw, defstruct
+from msgspec.json import decode
+from msgspec.structs import asdict
+
+from raftify.errors import ConfigError
+from raftify.objects.values.codec import Codec, unpack
+from raftify.objects.values.forms.basic import ANY, Form, Mismatch
+from raftify.objects.values.forms.budget import MAX_VALUES, OverBudget
+from raftify.objects.values.forms.classes import MISSING, Purpose
+from raftify.objects.values.json.model import describe_type, type_of_form
+from raftify.objects.values.json.reader import JsonReader
+from raftify.objects.values.json.text import Json, dump_json, has_more_values, parse_json
+from raftify.objects.values.json.writer import JsonWriter, write_untyped
+from raftify.objects.values.methods import Method, values_of_exception
+
+#: The steps of the reader for one call. A value in a union or a dict needs more than one.
+_MAX_STEPS: Final = 3 * MAX_VALUES
+
+
+class Parameter(NamedTuple):
+    """Describes a parameter for a listing.
+
+    Attributes:
+        type: such as `list[{sku: str, count: int}]`.
+        default: the JSON text of the default. None if there is none, or if it has no JSON.
+    """
+
+    name: str
+    type: str
+    is_required: bool
+    default: str | None
+
+
+class MethodJson:
+    """Converts the calls of one command or query."""
+
+    def __init__(self, method: Method) -> None:
+        self._method = method
+        self._arguments = type_of_form(method.arguments)
+        self._result_form = Codec(method.returns, method.label, Purpose.RESULT).form
+        self._result = type_of_form(self._result_form)
+
+    def parameters(self) -> list[Parameter]:
+        """Describe the parameters, in their order."""
+        parameters = []
+        for name, each in self._arguments.fields.items():
+            default = None
+            if each.default is not MISSING:
+                default = dump_json(JsonWriter(uses_marks=True).write(each.type, each.default))
+            parameters.append(Parameter(name, describe_type(each.type), each.is_required, default))
+        return parameters
+
+    def returns(self) -> str:
+        """Describe the type of the result."""
+        return describe_type(self._result)
+
+    def encode_call(self, arguments: str | bytes) -> bytes:
+        """Return the bytes of the call, like `Method.encode_request`.
+
+        Args:
+            arguments: a JSON object with the arguments by name. An empty text means no arguments.
+
+        Raises:
+            ConfigError: the text is not JSON, is too large, or does not match the parameters.
+        """
+        text = arguments.encode(errors="surrogatepass") if isinstance(arguments, str) else arguments
+        try:
+            try:
+                plain = self._read_arguments(text or b"{}")
+            except OverBudget as error:
+                raise Mismatch(str(error)).inside(self._largest_argument(text)) from None
+            except RecursionError:
+                raise Mismatch("the JSON has too many levels") from None
+        except Mismatch as error:
+            raise ConfigError(self._method.describe_invalid(error)) from None
+        return self._method.encode_plain_request(plain)
+
+    def _read_arguments(self, text: bytes) -> dict[object, object]:
+        if has_more_values(text, MAX_VALUES):
+            raise OverBudget(
+                f"a call can have at most {MAX_VALUES:,} items and fields: split it into several"
+            )
+        plain: dict[object, object] = JsonReader(_MAX_STEPS).read(self._arguments, parse_json(text))
+        return plain
+
+    def _largest_argument(self, text: bytes) -> str:
+        """Return the path of the argument with the longest text, or "". This builds no value."""
+        fields = [(name, Raw, Raw()) for name in self._arguments.fields]
+        with suppress(MsgspecError, ValueError, RecursionError):
+            texts = asdict(decode(text, type=defstruct("Arguments", fields)))
+            return "." + max(texts, key=lambda name: len(texts[name]))
+        return ""
+
+    def show_result(self, value: object) -> str:
+        """Return the JSON text of a value that `Method.decode_result` has returned.
+
+        Raises:
+            TypeError: the value would not return unchanged from JSON. The method has run.
+        """
+        try:
+            plain = self._result_form.write(value, 0)
+            return dump_json(JsonWriter(uses_marks=False).write(self._result, plain))
+        except Mismatch as error:
+            place = f"the result of {self._method.label} has no JSON form: result"
+            raise TypeError(error.at(place)) from None
+
+
+def show_exception(error: BaseException) -> dict[str, Json]:
+    """Return "args" and "attributes" of a declared exception, as a value for `dump_json`.
+
+    `Method.decode_result` has raised `error`. This does not fail, because the caller must learn the
+    class of the exception in any case: a value without an exact form has a mark.
+    """
+    args, attributes = values_of_exception(error)
+    return {
+        "args": [_show_attribute(*each) for each in args],
+        "attributes": {name: _show_attribute(*each) for name, each in attributes.items()},
+    }
+
+
+def _show_attribute(form: Form, data: bytes) -> Json:
+    if form is ANY:
+        return write_untyped(unpack(data))
+    return JsonWriter(uses_marks=True).write(type_of_form(form), unpack(data))
