@@ -5,10 +5,9 @@
     survival.py       reports that a term has ended for another reason than a job
     steps.py          in the executor: the transactions that begin and end attempts
     claims.py         in the executor: the step that finds the due jobs
-    sweeps.py         in the executor: the steps of `for_each`
+    timers/           in the executor: the steps of `for_each`, and the backoff of timers
     releases.py       in the executor: whether this release can run a stored job
     attempts.py       in the executor: when a job is repeated, or becomes a dead letter
-    backoff.py        in the executor: pauses the timers of a command that hangs or crashes
     interventions.py  in the executor: the step that retries, drops, pauses or resumes jobs
     idempotency.py    in the executor: calls with a key
     operation.py      the numbers and problems for `status`, and the request of `raftify-cli jobs`

@@ -4,8 +4,8 @@
 
 A claim reads only the queues of functions that are not paused. It merges those of the commands, so
 that timers run in the order of their times. A command with a backoff gets a single timer, in a
-claim without other timers (`backoff.py`). Such a trial has priority only if the last claim has
-taken other timers during a backoff. So the healthy timers run between a failure and its first
+claim without other timers (`timers/backoff.py`). Such a trial has priority only if the last claim
+has taken other timers during a backoff. So the healthy timers run between a failure and its first
 trial, and between any two trials, but they cannot starve the trials.
 
 A delay ends at a `time` on the wall clock, so that an outage counts. But a delay of 20 s that began
@@ -41,9 +41,9 @@ from msgspec import Struct, msgpack, structs
 from raftify.concurrency.wall_clock import FIRST_SET_TIME, MAX_SKEW
 from raftify.errors.text import short_line
 from raftify.objects.jobs.attempts import MAX_UNFINISHED, Attempts, has_used_attempts, limits_of
-from raftify.objects.jobs.backoff import end_old_backoffs
 from raftify.objects.jobs.idempotency import expire_keys
 from raftify.objects.jobs.releases import describe_missing
+from raftify.objects.jobs.timers.backoff import end_old_backoffs
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS

@@ -29,7 +29,7 @@ from msgspec import Struct, msgpack
 
 from raftify.errors import RaftifyError, Rejected
 from raftify.objects.jobs.attempts import Attempts
-from raftify.objects.jobs.backoff import end_backoff
+from raftify.objects.jobs.timers.backoff import end_backoff
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.store.jobs import PERIODIC_PREFIX, JobRecord, JobState, PauseCause, Queues

@@ -15,7 +15,7 @@ It also reports these problems:
 
 - All jobs are paused. After a restore, this is reported only if there are jobs, and is no warning.
 - An operator has paused functions.
-- Timers of a command are paused, because one has hung or crashed (`backoff.py`).
+- Timers of a command are paused, because one has hung or crashed (`timers/backoff.py`).
 - There are dead letters.
 - There are late jobs. This problem is not reported while all jobs are paused, or in an upgrade.
 - Jobs need a command or an effect that the release of this member lacks. The leader also counts

@@ -20,7 +20,7 @@ Invariants:
 
 - A pause applies to all commands that have failed recently. Otherwise two of them could alternate.
 - A pause only delays calls. It fails none, and it is not stored.
-- Timers are not counted here. They have a stored pause (`jobs/backoff.py`).
+- Timers are not counted here. They have a stored pause (`jobs/timers/backoff.py`).
 """
 
 from __future__ import annotations

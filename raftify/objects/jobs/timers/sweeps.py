@@ -40,8 +40,8 @@ from msgspec import structs
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import short_repr
 from raftify.objects.jobs.attempts import Attempts
-from raftify.objects.jobs.backoff import end_backoff
 from raftify.objects.jobs.releases import table_of
+from raftify.objects.jobs.timers.backoff import end_backoff
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import CommandOutcome, run_command
