@@ -46,6 +46,8 @@ _DEFAULT_PROFILE: Final = "raftify/profile.toml"
 #: Matches an argument that is certainly an address, and no name: it has a port or a comma, or it is
 #: an IP address.
 _ADDRESSES: Final = re.compile(r"[^=/]*:\d+(,.*)?|[\w.-]+,[^=/]+|(\d+(\.\d+){3}|\[[\w:.]+\])(,.*)?")
+#: Matches the argument after the name in `call`: a JSON object, or "-" for standard input.
+_JSON_ARGUMENTS: Final = re.compile(r"\s*\{|-$")
 
 
 def _read_profile() -> dict[str, Any]:
@@ -170,14 +172,15 @@ class ProfileParser(argparse.ArgumentParser):
 
         `args` starts at the first positional argument. That argument is ADDR if it looks like an
         address, or if the command has no other positional argument. A word such as "b" is ADDR if
-        another positional argument follows. A number, `ID=HOST:PORT` and a path for the next
-        parameter are not ADDR.
+        another positional argument follows, other than the JSON of `call`. A number, `ID=HOST:PORT`
+        and a path for the next parameter are not ADDR.
         """
         # The positional arguments of the command after ADDR.
         others = self._get_positional_actions()[1:]
         if not args or not others or _ADDRESSES.fullmatch(args[0]):
             return bool(args)
-        is_followed = self._first_positional(args[1:]) < len(args[1:])
+        following = args[1:][self._first_positional(args[1:]) :]
+        is_followed = bool(following) and not _JSON_ARGUMENTS.match(following[0])
         is_path = "/" in args[0] and ":" not in args[0] and others[0].type is Path
         if not is_followed or is_path or args[0].isdecimal() or "=" in args[0]:
             return False

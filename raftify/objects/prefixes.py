@@ -4,7 +4,8 @@ A member receives each request and query as bytes. Most are plain calls of a com
 others are calls with an idempotency key, requests of an operator, and queries of the tools and the
 watches. This module only defines their prefixes. `member.py` checks them, except for `KEY_PREFIX`,
 which `leader/executor.py` checks. The request for a command begins with the header of its
-`Session`. The call, or `KEY_PREFIX`, follows that header. `ADMINISTRATOR_PREFIX` can precede it.
+`Session`. The call, or `KEY_PREFIX`, follows that header. `ADMINISTRATOR_PREFIX` and then
+`JSON_PREFIX` can precede it.
 
 A plain call is a MessagePack array. No MessagePack value begins with the byte 0xC1, so each prefix
 begins with that byte. No prefix is the beginning of another one, or of the header of a `Session`.
@@ -21,6 +22,10 @@ KEY_PREFIX: Final = b"\xc1k"
 #: Precedes the header of the session if the caller acts as an administrator, and so can call
 #: internal commands. The leader refuses the request unless the caller has that role.
 ADMINISTRATOR_PREFIX: Final = b"\xc1A"
+#: Precedes the header of the session, or a query, if the arguments and the result are JSON.
+JSON_PREFIX: Final = b"\xc1J"
+#: A complete query for the list of the commands and queries that a JSON call can name.
+METHODS_QUERY: Final = b"\xc1methods"
 #: Begins an operator's request to retry, drop or resume jobs. An encoded `Operate` follows,
 #: or the `Survived` of a former leader.
 OPERATE_PREFIX: Final = b"\xc1jobs"

@@ -40,7 +40,7 @@ def run_ci(root: Path, failing: str) -> tuple[int, str, dict[str, str]]:
     """Return the exit code, the output, and the result of each step in the table."""
     programs = root / "scripts"
     programs.mkdir()
-    for name in ("make", "other_python.sh", "chromium", "promtool", "systemd-analyze"):
+    for name in ("make", "other_python.sh", "chromium", "promtool", "systemd-analyze", "grpcurl"):
         (programs / name).write_text(PROGRAM)
         (programs / name).chmod(0o755)
     shutil.copytree(TOP / ".ci", root / ".ci")

@@ -102,6 +102,7 @@ def test_troubleshooting_quotes_real_messages() -> None:
 def arguments_of(line: str) -> list[str]:
     """Return the words of the first command, with values for variables and placeholders."""
     line = re.sub(r"\$\([^()]*\)|\$\{?\w+\}?", "1", re.sub(r"\$(CLUSTER|all|new)\b", "ADDR", line))
+    line = re.sub(r"'\{.*\}'", "{}", line)  # JSON is one word
     command = re.split(r"\s(?:[#|&<]|\d?>)|[;)]", line)[0]
     words = re.sub(r"\.\.\.|[]['\"]", "", command).split()
     return [PLACEHOLDERS.get(word, word) for word in words]

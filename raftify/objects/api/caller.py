@@ -97,6 +97,27 @@ def as_administrator(send: Callable[..., Awaitable[bytes]]) -> Callable[..., Awa
     return send_marked
 
 
+def create_session(
+    target: Raft | RaftServiceClient, send: Callable[..., Awaitable[bytes]], timeout: float
+) -> Session:
+    """Return a session for commands, which sends its requests to `target` with `send`."""
+
+    def max_attempts() -> int:
+        if isinstance(target, RaftServiceClient):
+            has_threads = target.lacks_isolation()
+        else:
+            has_threads = target.state_machine().lacks_isolation
+        return _MAX_ATTEMPTS_WITH_THREADS if has_threads else _MAX_ATTEMPTS
+
+    return Session(
+        send,
+        timeout,
+        max_attempts=max_attempts,
+        find_leader=target.read_index,
+        waits_for_debugger=True,
+    )
+
+
 class StateCaller(Generic[S]):
     """Sends the commands and queries of a `State` class through a node or a client."""
 
@@ -131,21 +152,7 @@ class StateCaller(Generic[S]):
         self, target: Raft | RaftServiceClient, send: Callable[..., Awaitable[bytes]]
     ) -> None:
         """Use `target` from now on, with a new session that sends its requests with `send`."""
-
-        def max_attempts() -> int:
-            if isinstance(target, RaftServiceClient):
-                has_threads = target.lacks_isolation()
-            else:
-                has_threads = target.state_machine().lacks_isolation
-            return _MAX_ATTEMPTS_WITH_THREADS if has_threads else _MAX_ATTEMPTS
-
-        session = Session(
-            send,
-            self._config.proposal_timeout,
-            max_attempts=max_attempts,
-            find_leader=target.read_index,
-            waits_for_debugger=True,
-        )
+        session = create_session(target, send, self._config.proposal_timeout)
         self._origin._connection = (target, session)
 
     @property

@@ -5,9 +5,9 @@
 - A request goes to the leader's `Pipeline`. It is a command, or an operator's request to retry,
   drop or resume jobs (timers and effects). An operator's request for a page of records, which can
   show the arguments of jobs, goes to `Reads`.
-- A query goes to `Reads`, on any member. It is a method with @query, or a page of records for a
-  tool. With child processes, a second `Reads` runs the methods in them. The query for the current
-  revision, at which a watch starts, goes to `ChangeHistory` instead.
+- A query goes to `Reads`, on any member. It is a method with @query, the list of the methods, or a
+  page of records for a tool. With child processes, a second `Reads` runs the methods in them. The
+  query for the current revision, at which a watch starts, goes to `ChangeHistory` instead.
 - A stream is a watch, and goes to `ChangeHistory`.
 
 The prefix of the data selects the kind (`prefixes.py`). A read of the program fails with
@@ -67,6 +67,8 @@ from raftify.objects.leader.pipeline import Pipeline
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
 from raftify.objects.prefixes import (
     EMPTY_QUERY,
+    JSON_PREFIX,
+    METHODS_QUERY,
     OPERATE_PREFIX,
     PAGE_PREFIX,
     POSITION_QUERY,
@@ -294,8 +296,10 @@ class MemberService:
                 future,
                 self._query_error,
             )
+        elif data == METHODS_QUERY:
+            self._start_code(data, "the list of methods", self._config.proposal_timeout, future)
         else:
-            name, arguments = split_call(data)
+            name, arguments = split_call(data.removeprefix(JSON_PREFIX))
             label, limit = self._label_and_limit(name)
             self._start_code(data, label, limit, future, arguments)
 

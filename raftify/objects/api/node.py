@@ -2,9 +2,10 @@
 
 `call`, `read` and `watch` are inherited from `Member` (`member.py`). This module adds the start and
 the stop. The constructor starts nothing. `async with node` creates the store of the records, enters
-`Raft.open`, and attaches a `MemberService`, which answers the requests. It does not wait for a
-leader. With `subprocess=True`, it first starts the process that forks the child processes for
-the code of the class (`processes/template.py`).
+`Raft.open`, and attaches a `MemberService`, which answers the requests. It also serves the gRPC
+methods for other languages (`json_rpc.py`). It does not wait for a leader. With `subprocess=True`,
+it first starts the process that forks the child processes for the code of the class
+(`processes/template.py`).
 
 The end of the `with` block stops the node, and closes its threads and processes. The same `Node`
 can then be entered again. `monitor` has the health checks, also while the node is not running.
@@ -29,6 +30,7 @@ from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool, user_path
 from raftify.errors.text import line_logger
 from raftify.objects.api.caller import S
+from raftify.objects.api.json_rpc import serve_json
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
 from raftify.objects.processes.code import ClassCode, check_setup
 from raftify.objects.processes.commands import ChildRunner
@@ -193,7 +195,8 @@ class Node(Member[S]):
                 self._monitor.follow(raft.monitor)
                 if is_first_start and replica.lacks_isolation:
                     service.advise_isolation()
-                yield
+                async with serve_json(raft, self._definition):
+                    yield
         finally:
             if service is not None:
                 await run_shielded(service.wait_until_closed())

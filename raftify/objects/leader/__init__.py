@@ -2,6 +2,7 @@
 
 pipeline.py    on the event loop: queues the requests, appends the entries, answers the callers
 executor.py    runs a batch of requests as transactions, and returns their entry
+json_calls.py  converts the arguments and the result of a call with JSON
 pauses.py      delays the calls of a command that hangs or crashes again and again
 turns.py       gives callers and operators their turn between slow timers
 watchdog.py    reports a member whose executor completes no job
@@ -12,5 +13,5 @@ upgrade_run.py the pause, the progress and the failed attempts of an upgrade
 threads.py     runs the executor on a thread
 
 Each member creates these objects, because it can become leader. Reads also use `clocks.py`,
-`shapes.py` and `threads.py`, on any member.
+`json_calls.py`, `shapes.py` and `threads.py`, on any member.
 """

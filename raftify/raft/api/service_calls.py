@@ -17,7 +17,7 @@ from raftify.errors.arguments import check_bool, seconds, short_repr
 from raftify.raft.api.arguments import check_term
 from raftify.raft.client.payloads import payload
 from raftify.raft.node.node import RaftNode
-from raftify.raft.service import Service
+from raftify.raft.service import Caller, Service
 from raftify.raft.sessions import LEADER_HEADER, RESERVE_HEADER
 
 
@@ -149,7 +149,9 @@ class ServiceCalls:
             raise ConfigError(f"service must be a Service, not {short_repr(service)}")
         self._node.service.serve(service)
 
-    async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
+    async def request(
+        self, data: bytes, *, timeout: float | None = None, caller: Caller | None = None
+    ) -> bytes:
         """Send `data` to the leader's `Service`; return its result. `data` is not appended.
 
         Provisional: a minor release can change this method.
@@ -159,6 +161,10 @@ class ServiceCalls:
 
         Args:
             timeout: seconds; by default `Config.proposal_timeout`.
+            caller: a client that this program has verified, for example with
+                `GrpcRouter.check_writer`. The request then has its name, role and limits. As for
+                each request of a client, a follower does not wait until it has applied the entries,
+                and waits only four election timeouts for a leader.
 
         Raises:
             UnsupportedCommand: the leader's program has no service.
@@ -169,6 +175,8 @@ class ServiceCalls:
         timeout = seconds(timeout, node.config.proposal_timeout)
         loop = node.state.check_loop()
         with node.context.latencies.write.measure():
+            if caller is not None:
+                return await self._request_for(caller, wanted, timeout)
             last_error = None
             if node.state.is_leader:
                 # A leader makes its first attempt directly. This saves the closure and the
@@ -187,6 +195,16 @@ class ServiceCalls:
                 wait_for_apply=True,
                 last_error=last_error,
             )
+
+    async def _request_for(self, caller: Caller, data: bytes, timeout: float) -> bytes:
+        if not isinstance(caller, Caller):
+            raise ConfigError(f"caller must be a Caller, not {short_repr(caller)}")
+        return await self._node.leader.forward(
+            lambda leader, remaining: leader.request(data, timeout=remaining, caller=caller),
+            timeout=timeout,
+            what="the request",
+            repeatable=False,
+        )
 
     def majority_clock(self) -> tuple[float, float] | None:
         """Return two bounds for the right time, by the wall clocks of the other voters.

@@ -14,6 +14,7 @@ TARGETS = {
     "executor": ("objects", r"objects\.(leader\.(executor|sessions)|jobs|state|store|values)"),
     "machines": ("examples", r"^examples\.(?!support)"),
     "values": ("objects", r"objects\.values"),
+    "json_calls": ("json_calls", r"json_calls|json_rpc|values\.json|cli\.objects\.call"),
     "service": ("cluster", r"objects\.(member|jobs|store|watch|leader\.(pipeline|shapes))"),
     "etcd": ("cluster", r"coordination\.(etcd|store)"),
     "administration": ("cluster", r"\.membership\.|raft\.peers|node\.service|loop\.(conf|prop)"),

@@ -165,9 +165,9 @@ class RaftServicer(RaftServiceServicer):
         with self._until_revoked(context, QUERY):
             yield self._count(caller, context, kind)
 
-    def check_writer(self, context: CallContext) -> None:
-        """Raise PermissionDenied unless the caller may propose."""
-        self._authorize(PROPOSE, context)
+    def check_writer(self, context: CallContext) -> VerifiedCaller:
+        """Return the caller. Raise PermissionDenied unless it may propose."""
+        return self._authorize(PROPOSE, context)
 
     async def close(self, *, grace: float) -> None:
         """End the calls of peers immediately, and other calls after at most `grace` seconds."""

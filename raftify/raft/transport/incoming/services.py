@@ -40,13 +40,18 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import grpc
 
+from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, RaftifyError
+from raftify.errors.arguments import MAX_SECONDS
 from raftify.raft.config import Config
 from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address
+from raftify.raft.service import Caller
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.admission import drop_references, read_single
 from raftify.raft.transport.incoming.budget.accounts import CallKind, ClientCall
+from raftify.raft.transport.interface import VerifiedCaller
+from raftify.raft.transport.protocol.rpcs import with_margin
 
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0
@@ -55,15 +60,24 @@ _CLEANUP_TIME: Final = 1.0
 CANCEL_STEP: Final = 50
 #: The Go client of etcd repeats a write at another member only after UNAVAILABLE with this text.
 _NOT_STARTED_FOR_GO: Final = "there is no connection available"
+#: The standard key for the details of an error in the trailing metadata.
+_DETAILS_KEY: Final = "grpc-status-details-bin"
 StatusCode = grpc.StatusCode
+#: Returns the seconds until the deadline of a call, or None if it has none.
+_TimeRemaining = Callable[[], float | None]
 
 
 class StatusError(Exception):
-    """Ends a call with this status and message."""
+    """Ends a call with this status and message.
 
-    def __init__(self, code: StatusCode, message: str) -> None:
+    Args:
+        details: an encoded `google.rpc.Status`. Clients accept only 8 KiB of metadata in total.
+    """
+
+    def __init__(self, code: StatusCode, message: str, details: bytes = b"") -> None:
         super().__init__(message)
         self.code = code
+        self.details = details
 
 
 class CallContext(Protocol):
@@ -88,8 +102,11 @@ class GrpcCall:
     A stream avoids this if it awaits `wait_for_room` before it builds a large response.
     """
 
-    def __init__(self, context: CallContext, call: ClientCall) -> None:
+    def __init__(
+        self, context: CallContext, call: ClientCall, time_remaining: _TimeRemaining | None = None
+    ) -> None:
         self._context = context
+        self._time_remaining = time_remaining
         self._call = call
         self.auth_context = context.auth_context
         self.invocation_metadata = context.invocation_metadata
@@ -117,6 +134,22 @@ class GrpcCall:
         self.available = call.available
         #: True after the method has called `GrpcRouter.check_writer`.
         self.is_write = False
+        #: True if `check_writer` has found a member certificate. Only the leader may accept such a
+        #: write, because a follower may not know yet that the machine was removed.
+        self.is_of_machine = False
+
+    def timeout(self, default: float) -> float:
+        """Return the seconds in which the caller can still get a response, or `default`.
+
+        They end shortly before its deadline, so that it gets the error of the method.
+        """
+        # gRPC subtracts `time.time()` from the deadline, and a test can replace that function.
+        if self._time_remaining is None or is_wall_clock_replaced():
+            return default
+        remaining = self._time_remaining()
+        if remaining is None:
+            return default
+        return min(max(with_margin(remaining), 0.001), MAX_SECONDS)
 
     async def read(self) -> object:
         """Return the next request. At the end, return a value that is not bytes."""
@@ -163,7 +196,7 @@ class _Servicer(Protocol):
 
     ports: set[int]
 
-    def check_writer(self, context: CallContext) -> None: ...
+    def check_writer(self, context: CallContext) -> VerifiedCaller: ...
     async def send_accepted(self, context: RpcContext) -> None: ...
 
 
@@ -200,10 +233,12 @@ class GrpcRouter(grpc.GenericRpcHandler):
         #: True while `serve` waits for the short calls at its end.
         self._is_draining = False
 
-    def check_writer(self, call: GrpcCall) -> None:
-        """Raise PermissionDenied unless the caller may propose."""
-        self._servicer.check_writer(call)
+    def check_writer(self, call: GrpcCall) -> Caller:
+        """Return the caller, for `Raft.request`. Raise PermissionDenied unless it may propose."""
+        verified = self._servicer.check_writer(call)
         call.is_write = True
+        call.is_of_machine = bool(verified.machine_name)
+        return verified.for_service()
 
     @asynccontextmanager
     async def serve(
@@ -300,7 +335,9 @@ class GrpcRouter(grpc.GenericRpcHandler):
             if not self._calls:
                 self._idle.set()
 
-    async def call(self, path: str, context: CallContext) -> bytes | None:
+    async def call(
+        self, path: str, context: CallContext, time_remaining: _TimeRemaining | None = None
+    ) -> bytes | None:
         """Run a method inside `admit`. Return its response, or None after a stream."""
         method = self._find(path)
         if not self._methods:  # `close` has not cancelled this call yet
@@ -312,7 +349,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         counted = self._calls[task]
         if method.is_short:
             await counted.reserve()
-        call = GrpcCall(context, counted)
+        call = GrpcCall(context, counted, time_remaining)
         request = b"" if method.reads_stream else await read_single(call.read)
         if not method.writes_stream:
             self._unary_calls[task] = call
@@ -330,7 +367,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         if self._fixed_paths:
             if details.method not in self._fixed_paths:
                 return None
-        elif method is None and details.method.startswith(("/raftify.", "/grpc.")):
+        elif method is None and details.method.startswith(("/raftify.RaftService/", "/grpc.")):
             return None  # clients of these gRPC services detect features by UNIMPLEMENTED
         is_stream = method is None or method.writes_stream
         serve = drop_references(partial(self._serve_grpc, details.method, is_stream=is_stream))
@@ -345,12 +382,16 @@ class GrpcRouter(grpc.GenericRpcHandler):
             with self.admit(context, path):
                 if is_stream:
                     await self._servicer.send_accepted(context)
-                response = await self.call(path, context)
+                response = await self.call(path, context, context.time_remaining)
                 if is_stream and response is not None:  # the method was added during the call
                     await context.write(response)
                 return response
         except RaftifyError as error:
             status = call_status(error)
         except StatusError as error:
-            status = error.code, str(error), ()
+            status = (
+                error.code,
+                str(error),
+                ((_DETAILS_KEY, error.details),) if error.details else (),
+            )
         return await context.abort(*status)

@@ -1,0 +1,95 @@
+"""Sends a call whose arguments and result are JSON. The sender needs no class.
+
+The gRPC service for other languages (`json_rpc.py`) sends such calls through its member, and
+`raftify-cli call` through a client. Both pass the JSON on without reading it. The member that runs
+the method converts it (`leader/json_calls.py`).
+
+A command is a request of a `Session`, like the call of a Python program. So it is repeated after a
+failure of the leader, and takes effect at most once. Commands and queries wait for an upgrade.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from raftify.errors import MalformedMessage, OutcomeUnknown
+from raftify.objects.api.caller import as_administrator, create_session
+from raftify.objects.api.upgrading import run_through_upgrade
+from raftify.objects.jobs.idempotency import key_header
+from raftify.objects.leader.json_calls import (
+    JsonAnswer,
+    MethodDescription,
+    decode_answer,
+    decode_methods,
+    encode_json_call,
+)
+from raftify.objects.prefixes import JSON_PREFIX, METHODS_QUERY
+from raftify.raft.api.raft import Raft
+from raftify.raft.client import RaftServiceClient
+from raftify.raft.service import Caller
+
+
+class JsonCommands:
+    """Sends the commands of one caller. Use it for any number of concurrent calls.
+
+    Args:
+        caller: the client for which a member sends them. A client can only send its own ones.
+        is_administrator: the caller acts as an administrator, and so can call internal commands.
+    """
+
+    def __init__(
+        self,
+        target: Raft | RaftServiceClient,
+        caller: Caller | None = None,
+        *,
+        is_administrator: bool,
+    ) -> None:
+        request: Callable[..., Awaitable[bytes]] = target.request
+        if isinstance(target, Raft):
+            request = partial(target.request, caller=caller)
+        if is_administrator:
+            request = as_administrator(request)
+
+        def send(data: bytes, *, timeout: float | None) -> Awaitable[bytes]:
+            return request(JSON_PREFIX + data, timeout=timeout)
+
+        # Each call has its own timeout.
+        self._session = create_session(target, send, timeout=0)
+
+    async def call(self, name: str, arguments: str, key: str | None, timeout: float) -> JsonAnswer:
+        """Run a command. Return its result or its declared exception.
+
+        Raises:
+            RaftifyError: as for `Client.call`.
+        """
+        header = b"" if key is None else key_header(key)
+        data = header + encode_json_call(name, arguments)
+        response = await run_through_upgrade(
+            lambda left: self._session.propose(data, timeout=left), timeout
+        )
+        try:
+            return decode_answer(response)
+        except MalformedMessage as error:  # that class would mean that the call had no effect
+            raise OutcomeUnknown(f"the command may have run, but: {error}") from None
+
+
+async def read_json(
+    target: Raft | RaftServiceClient, name: str, arguments: str, timeout: float
+) -> JsonAnswer:
+    """Run a query linearizably. Return its result or its declared exception.
+
+    Raises:
+        RaftifyError: as for `Client.read`.
+    """
+    data = JSON_PREFIX + encode_json_call(name, arguments)
+    query: Callable[..., Awaitable[bytes]] = target.query
+    if isinstance(target, RaftServiceClient):
+        query = partial(target.query, can_crash=True)
+    return decode_answer(await run_through_upgrade(lambda left: query(data, timeout=left), timeout))
+
+
+async def read_methods(target: Raft | RaftServiceClient, timeout: float) -> list[MethodDescription]:
+    """Return the commands and queries of a member's own release, or for a client the leader's."""
+    is_member = isinstance(target, Raft)
+    return decode_methods(await target.query(METHODS_QUERY, stale=is_member, timeout=timeout))
