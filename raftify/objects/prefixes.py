@@ -2,10 +2,10 @@
 
 A member receives each request and query as bytes. Most are plain calls of a command or a query. The
 others are calls with an idempotency key, requests of an operator, and queries of the tools and the
-watches. This module only defines their prefixes. `member.py` checks them, except for `KEY_PREFIX`,
-which `leader/executor.py` checks. The request for a command begins with the header of its
-`Session`. The call, or `KEY_PREFIX`, follows that header. `ADMINISTRATOR_PREFIX` and then
-`JSON_PREFIX` can precede it.
+watches. This module only defines their prefixes. `member.py` checks them, except for
+`FENCE_PREFIX` and `KEY_PREFIX`, which `leader/fences.py` checks. The request for a command begins
+with the header of its `Session`. A fence, an idempotency key and the call follow in this order, and
+the first two are optional. `ADMINISTRATOR_PREFIX` and then `JSON_PREFIX` can precede the header.
 
 A plain call is a MessagePack array. No MessagePack value begins with the byte 0xC1, so each prefix
 begins with that byte. No prefix is the beginning of another one, or of the header of a `Session`.
@@ -26,6 +26,9 @@ ADMINISTRATOR_PREFIX: Final = b"\xc1A"
 JSON_PREFIX: Final = b"\xc1J"
 #: A complete query for the list of the commands and queries that a JSON call can name.
 METHODS_QUERY: Final = b"\xc1methods"
+#: Begins a call through a held lock, after the header of the session. The fence follows, and then
+#: `KEY_PREFIX` or the call.
+FENCE_PREFIX: Final = b"\xc1f"
 #: Begins an operator's request to retry, drop or resume jobs. An encoded `Operate` follows,
 #: or the `Survived` of a former leader.
 OPERATE_PREFIX: Final = b"\xc1jobs"

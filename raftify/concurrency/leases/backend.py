@@ -32,7 +32,14 @@ from random import Random, SystemRandom
 from typing import Any, Final, Generic, Literal, Protocol, TypeVar
 
 from raftify.concurrency.backoff import Backoff
-from raftify.errors import OutcomeUnknown, Overloaded, QuotaExceeded, RaftifyError, is_retryable
+from raftify.errors import (
+    OutcomeUnknown,
+    Overloaded,
+    QuotaExceeded,
+    RaftifyError,
+    Upgrading,
+    is_retryable,
+)
 
 R = TypeVar("R")
 
@@ -175,12 +182,12 @@ class LeaseBackend(ABC, Generic[_Record]):
                 task.add_done_callback(lambda _: self.on_close.pop(task.cancel))
             raise
 
-    async def repeat_read(self, read: Callable[[], Awaitable[R]]) -> R:
-        """Return the result of `read`. Repeat it after each temporary error, without a limit."""
+    async def repeat(self, attempt: Callable[[], Awaitable[R]]) -> R:
+        """Return the result of `attempt`. Repeat it after each temporary error, without an end."""
         backoff = Backoff(self.random)
         while True:
             try:
-                return await read()
+                return await attempt()
             except RaftifyError as error:
                 if not is_temporary(error):
                     raise
@@ -198,4 +205,5 @@ async def finish_releases() -> None:
 
 def is_temporary(error: RaftifyError) -> bool:
     """Return True if a call that is safe to repeat can succeed later, after this error."""
-    return is_retryable(error) or isinstance(error, OutcomeUnknown | Overloaded | QuotaExceeded)
+    can_pass = isinstance(error, OutcomeUnknown | Overloaded | QuotaExceeded | Upgrading)
+    return can_pass or is_retryable(error)

@@ -154,7 +154,7 @@ class Connection(LeaseBackend["OwnKey"]):
         self, query: Callable[Concatenate[Coordination, P], R], *args: P.args, **kwargs: P.kwargs
     ) -> R:
         """Run a query, and repeat it after each temporary error, without a time limit."""
-        return await self.repeat_read(lambda: self.caller.read(query, *args, **kwargs))
+        return await self.repeat(lambda: self.caller.read(query, *args, **kwargs))
 
 
 class OwnKey:

@@ -5,6 +5,7 @@ client.py     `Client`: calls a cluster from another program
 caller.py     the calls that both have in common
 json_calls.py sends a call with JSON, without the class
 json_rpc.py   the gRPC service for clients in other languages
+locks.py      `HeldLock`: waits for a lock of the class, renews it, and fences its calls
 upgrading.py  repeats a call while the cluster converts its data
 member.py     connects the other folders of this layer to a running `Raft`
 """

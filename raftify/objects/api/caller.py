@@ -14,7 +14,8 @@ The class checks and encodes the call of a method, sends it through a `Raft` or 
 - `watch` asks for the current revision, unless the caller gives one, and follows the later changes.
   A client gets them as a stream from a member.
 
-During an upgrade, all three repeat their request until the timeout (`upgrading.py`).
+During an upgrade, all three repeat their request until the timeout (`upgrading.py`). `lock` uses
+them to wait for a lock and to hold it (`locks.py`).
 
 The subclasses open and close the connection. `Member` (`member.py`) also implements the reads with
 a function, and the watches of a node.
@@ -31,9 +32,10 @@ import asyncio
 import copy
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing, nullcontext
+from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from weakref import WeakKeyDictionary
 
 from msgspec import msgpack
 
@@ -50,9 +52,11 @@ from raftify.errors import (
 from raftify.errors.arguments import check_bool, check_int, seconds
 from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.timeouts import name_timeout
+from raftify.objects.api.locks import HeldLock, LockBackend, StateLock
 from raftify.objects.api.upgrading import repeat_while_upgrading, run_through_upgrade
 from raftify.objects.jobs.idempotency import key_header
 from raftify.objects.prefixes import ADMINISTRATOR_PREFIX, POSITION_QUERY
+from raftify.objects.state.bases.locks import LOCK_COMMANDS, Locks
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State
 from raftify.objects.state.tables.table import K, Table, TableKey
@@ -137,6 +141,12 @@ class StateCaller(Generic[S]):
         self._timeout: float | None = None
         self._is_stale = False
         self._key_header = b""
+        #: The fence of the calls, if this is the copy that a `HeldLock` uses.
+        self._fence_header = b""
+        #: The locks of this object and its copies. In a `MemoryCluster`, several loops can use it.
+        self._lock_backends: WeakKeyDictionary[asyncio.AbstractEventLoop, LockBackend] = (
+            WeakKeyDictionary()
+        )
         #: Checks for all watches of this object whether the cluster is reachable.
         self._contact = Contact()
         self._origin = cast("Any", self)
@@ -223,7 +233,7 @@ class StateCaller(Generic[S]):
         _, session = self._origin._connection or self._connected()
         if span := may_trace() and start_span("call", method.label):
             data = span.add_to(data)
-        data = self._key_header + data
+        data = self._fence_header + self._key_header + data
         start = asyncio.get_running_loop().time()
         with span or _NO_SPAN:
             try:
@@ -370,7 +380,8 @@ class StateCaller(Generic[S]):
         shows whether the leader is reachable, and the member of the watch has caught up with it.
 
         Args:
-            table: selects one table; by default all fields. The member applies the filter.
+            table: selects one table; by default all fields except those of `Locks`. The member
+                applies the filter.
             key, prefix, start, stop: select one key of the table, the keys with a prefix as in
                 `Table.with_prefix` (a tuple for several parts), or a range as in `Table.scan`.
             after: begin after this revision, on any member. Take it from a `Change`, or from
@@ -406,7 +417,8 @@ class StateCaller(Generic[S]):
             request.cluster_uid = now.cluster_uid
         else:
             request.after = min(check_int("after", after), 1 << 63)
-        changes = self._changes(self._follow(request))
+        hides_locks = table is None and issubclass(self._definition.kind, Locks)
+        changes = self._changes(self._follow(request), hides_locks=hides_locks)
         return ClusterWatch(changes, self._contact, self._confirm_watches, timeout)
 
     async def _confirm_watches(self) -> None:
@@ -426,12 +438,78 @@ class StateCaller(Generic[S]):
         return follow_cluster(cast("RaftServiceClient", self._connected()[0]), request)
 
     async def _changes(
-        self, updates: AsyncGenerator[WatchUpdate, None]
+        self, updates: AsyncGenerator[WatchUpdate, None], *, hides_locks: bool = False
     ) -> AsyncGenerator[Change[S], None]:
         async with aclosing(updates):
             async for update in updates:
                 for transaction in update.transactions:
-                    yield Change(self._definition, transaction)
+                    if not (hides_locks and transaction.command in LOCK_COMMANDS):
+                        yield Change(self._definition, transaction)
+
+    def _changes_of_key(
+        self, table: Callable[[Any], object], key: object, after: int
+    ) -> AsyncGenerator[Change[S], None]:
+        """Like `watch` with `key` and `after`, but without the checks for a lost cluster."""
+        definition = self._definition
+        low, high = watched_keys(definition, table, key=key, prefix=None, start=None, stop=None)
+        request = watch_request(definition, low, high)
+        request.after = after
+        return self._changes(self._follow(request))
+
+    def lock(
+        self, name: str, /, *, ttl: float = 10.0, wait: float | None = None
+    ) -> AbstractAsyncContextManager[HeldLock[S]]:
+        """Return a fair lock for `with` blocks. The class must have the base class `Locks`.
+
+            async with client.lock("import") as held:
+                await held.call(Shop.add, order)    # takes effect only while the lock is held
+
+        Commands run one at a time, so only work outside of a command needs a lock. The lock is
+        renewed until the end of the block. If it is lost, the block is not interrupted: `held.lost`
+        is set. A cancelled request is removed. If the cluster cannot be reached, the release
+        continues in the background. Tasks or threads can share the result, and exclude each other.
+        The lock is not reentrant, because an inner block would wait for the outer one.
+
+        Args:
+            name: 1 to 200 bytes.
+            ttl: seconds for which a holder keeps the lock after its last renewal. The pause of an
+                upgrade does not count.
+            wait: maximum seconds to wait for other holders; 0 for one try, None for no limit.
+
+        Raises:
+            ConfigError: an argument is invalid, or the class has no `Locks`. The `with` statement
+                raises it if the task or thread is already in a block of the same result.
+            WaitTimeout: the lock was not free within `wait`.
+            LeaseLost: at the end of a block without another exception, if the lock was lost in it.
+            RaftifyError: the request has failed like a `call`. The block did not run.
+        """
+        kind = self._definition.kind
+        if not issubclass(kind, Locks):
+            raise ConfigError(
+                f"{kind.__name__} has no locks: derive it from `raftify.Locks` instead of `State`"
+            )
+        return StateLock[S](self, name, ttl, wait)
+
+    def _with_fence(self, header: bytes) -> Self:
+        view = copy.copy(self)
+        view._fence_header = header
+        return view
+
+    def _only_timeout(self) -> Self:
+        """Return a view with the timeout of this object, and with no other option."""
+        return self._origin.with_options(timeout=self._timeout)
+
+    def _lock_backend(self) -> LockBackend:
+        loop = asyncio.get_running_loop()
+        if loop not in self._lock_backends:
+            self._lock_backends[loop] = LockBackend()
+        return self._lock_backends[loop]
+
+    async def _end_locks(self) -> None:
+        """Report the locks as lost, and wait for the releases, before the connection ends."""
+        backend = self._lock_backends.pop(asyncio.get_running_loop(), None)
+        if backend is not None:
+            await backend.close()
 
     async def _read_function(self, function: Callable[[S], R], name: str, timeout: float) -> R:
         """Refuse a read with a function that has no @query. `Member` runs the function instead."""

@@ -66,5 +66,11 @@ class Client(StateCaller[S]):
         await self.close()
 
     async def close(self) -> None:
-        """Close all connections. Pending calls fail. The end of the `with` block calls it."""
-        await self._client.close()
+        """Close all connections. The end of the `with` block calls it.
+
+        Pending calls fail, and the locks that are still held are lost.
+        """
+        try:
+            await self._end_locks()
+        finally:
+            await self._client.close()

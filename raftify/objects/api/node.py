@@ -196,7 +196,10 @@ class Node(Member[S]):
                 if is_first_start and replica.lacks_isolation:
                     service.advise_isolation()
                 async with serve_json(raft, self._definition):
-                    yield
+                    try:
+                        yield
+                    finally:
+                        await self._end_locks()
         finally:
             if service is not None:
                 await run_shielded(service.wait_until_closed())

@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import math
 import operator
+from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
@@ -123,9 +124,13 @@ def split_key(data: bytes) -> tuple[bytes, bytes]:
 
 
 def run_with_key(
-    definition: Definition, view: Reader, data: bytes, context: Context
+    definition: Definition,
+    view: Reader,
+    data: bytes,
+    context: Context,
+    run: Callable[[Definition, Reader, bytes, Context], CommandOutcome] = run_command,
 ) -> CommandOutcome:
-    """Like `run_command`, but return the stored result if the key was used before."""
+    """Like `run`, but return the stored result if the key was used before."""
     key, call = split_key(data)
     try:
         name, arguments = split_call(call)
@@ -145,7 +150,7 @@ def run_with_key(
         # The key has expired, but is not deleted yet. The new answer replaces it.
         records[place := _EXPIRIES + TIME.pack(earlier.expires) + key] = None
         _count_large(view, records, -int(view.get(place) or 0))
-    outcome = run_command(definition, view, call, context)
+    outcome = run(definition, view, call, context)
     if not outcome.is_final:
         return outcome
     answer = _Answer(outcome.command, digests, outcome.result, now + KEY_SECONDS)

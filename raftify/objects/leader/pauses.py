@@ -35,6 +35,7 @@ from raftify.errors import RaftifyError
 from raftify.objects.jobs.idempotency import split_key
 from raftify.objects.jobs.steps import RunTimer, decode_step
 from raftify.objects.leader.executor import Request
+from raftify.objects.leader.fences import split_fence
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import WARNING_SECONDS, Replica
 from raftify.objects.values.methods import split_call
@@ -67,7 +68,8 @@ def session_and_command(request: Request) -> tuple[int, str]:
             step = decode_step(request.data)
             return 0, step.command if isinstance(step, RunTimer) else ""
         if (parts := Session.split(request.data)) is not None:
-            return parts[0], split_call(split_key(parts[3])[1])[0]
+            _, call = split_fence(parts[3])
+            return parts[0], split_call(split_key(call)[1])[0]
     return 0, ""
 
 

@@ -8,7 +8,7 @@ checks.py       finds a read that changes the state, an object in two places, an
 definition.py   the fields and methods of a class
 environment.py  the decimal settings and context variables that the code of a class finds
 globals.py      the settings and random generators in the modules of a class
-bases/          `Migration`
+bases/          `Locks` and `Migration`
 tables/         `Table`
 context.py      `context`, and the limits of a running command
 jobs/           `effect`, `Cron`, and the jobs that a command schedules or cancels

@@ -21,7 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar, cast
 from unittest.mock import patch
 
-from raftify.concurrency.event_loop import RealTimeLoop
+from raftify.concurrency.event_loop import RealTimeLoop, monotonic
 from raftify.coordination.member import EmbeddedMember, run_member
 from raftify.coordination.primitives.cluster import Cluster
 from raftify.coordination.primitives.connection import Connection
@@ -37,6 +37,7 @@ from raftify.objects.api.client import Client
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
 from raftify.objects.api.node import Node
 from raftify.objects.jobs.steps import JobStep
+from raftify.objects.state.bases import locks
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import S, State
@@ -80,7 +81,7 @@ class MemoryCluster:
     their class.
 
     The results of `connect` and `serve` use an empty coordination service. Its leases use the real
-    time.
+    time, and so do the locks of a class with `Locks`.
 
     The fixture `memory_cluster` of the pytest plugin `raftify.testing.plugin` runs this block.
 
@@ -182,6 +183,8 @@ class MemoryCluster:
             patch.multiple(Client, create=True, **shared, _query=_query_as_client)
         )
         self._stack.enter_context(patch.multiple(Node, create=True, **shared, **only_node))
+        # Holders renew in real time, so a step of `clock` must not expire their locks.
+        self._stack.enter_context(patch.object(locks, "_elapsed", monotonic))
         self._replace_service()
         return self
 
@@ -235,7 +238,10 @@ class MemoryCluster:
     @asynccontextmanager
     async def _run(self, node: Node[Any]) -> AsyncIterator[None]:
         _OnLoop(node.monitor, self._loop).follow(node.raft.monitor)
-        yield
+        try:
+            yield
+        finally:
+            await node._end_locks()
 
     def _connection_of(self, caller: StateCaller[Any]) -> tuple[_OnLoop, ...]:
         member = self._member(caller)

@@ -11,6 +11,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftify.errors import CommandFailed, ConfigError, NotUnique, QueryFailed, UnsupportedCommand
+from raftify.objects.state.bases.locks import is_lock_method
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import S
 from raftify.objects.state.transaction import run_function
@@ -258,7 +259,7 @@ def check(
     numbers = list(given) if isinstance(given, Iterable) else []
     if {*map(type, numbers)} != {int}:
         raise ConfigError(f"seeds must be a positive int or a list of ints, not {seeds!r:.60}")
-    if not definition.commands:
+    if all(map(is_lock_method, definition.commands.values())):
         raise ConfigError(f"{definition.name} has no method with @command")
     if not (invariant is None or callable(invariant)):
         raise ConfigError("invariant must be a function of the state")
@@ -285,8 +286,10 @@ class _Search:
 
     def __init__(self, definition: Definition, strategies: Mapping[str, Any]) -> None:
         methods = [*definition.commands.values(), *definition.queries.values()]
-        #: The methods that a client can call.
-        self._methods = [method for method in methods if not method.is_internal]
+        #: The methods that the program's clients call.
+        self._methods = [
+            method for method in methods if not (method.is_internal or is_lock_method(method))
+        ]
         self._examples = examples_by_name(methods, strategies)
         self._without_arguments: dict[str, ConfigError] = {}
         self._failed_draws: Counter[str] = Counter()

@@ -12,6 +12,7 @@ TARGETS = {
     "commands": ("coordination", r"coordination\.store|raft\.sessions"),
     "session_table": ("coordination", r"raft\.sessions"),
     "executor": ("objects", r"objects\.(leader\.(executor|sessions)|jobs|state|store|values)"),
+    "locks": ("locks", r"objects\.(leader\.fences|state\.bases\.locks)"),
     "machines": ("examples", r"^examples\.(?!support)"),
     "values": ("objects", r"objects\.values"),
     "json_calls": ("json_calls", r"json_calls|json_rpc|values\.json|cli\.objects\.call"),

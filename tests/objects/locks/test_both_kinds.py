@@ -1,0 +1,227 @@
+"""The lock of a `State` class and that of the coordination service have the same behaviour."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import math
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
+from dataclasses import dataclass
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftify import Client, Cluster, ConfigError, Lease, LeaseLost, Rejected, WaitTimeout
+from raftify.coordination.store.callers import StoreCaller
+from raftify.coordination.store.operations import DeleteRange
+from raftify.coordination.store.state import Coordination
+from raftify.testing.simulation import SimulatedCluster
+from tests.objects.locks.depot import Depot, client_of, use
+from tests.support.coordination import ServiceMembers, simulated_service
+from tests.support.states import Members, replicated
+
+
+@dataclass
+class Site:
+    """Two clients of one cluster. `lock` belongs to the host "client1", and `close` ends it."""
+
+    world: SimulatedCluster[Any]
+    lock: Callable[..., AbstractAsyncContextManager[Lease]]
+    other_lock: Callable[..., AbstractAsyncContextManager[Lease]]
+    count: Callable[[], Awaitable[int]]
+    delete_all: Callable[[], Awaitable[object]]
+    close: Callable[[], Awaitable[object]]
+
+
+Scenario = Callable[[Site], Awaitable[None]]
+
+
+@replicated(Depot, 1, invariants=False, proposal_timeout=1.0)
+async def in_a_class(members: Members, scenario: Scenario) -> None:
+    async with client_of(members) as first, client_of(members) as second:
+        site = Site(
+            members.cluster,
+            first.lock,
+            second.lock,
+            lambda: second.read(Depot.contenders),
+            lambda: second.call(Depot.break_locks),
+            first._end_locks,
+        )
+        await asyncio.wait_for(scenario(site), 60)
+
+
+@simulated_service(1, invariants=False, proposal_timeout=1.0)
+async def in_the_service(members: ServiceMembers, scenario: Scenario) -> None:
+    (node,) = members.callers
+    hub = await members.start_service(node)
+    async with AsyncExitStack() as stack:
+
+        async def connect(seed: int) -> Cluster:
+            client = await stack.enter_async_context(members.cluster.client(timeout=1.0))
+            cluster = Cluster(lambda: nullcontext((StoreCaller(client), hub)))
+            cluster._connection.random = Random(seed)
+            return await stack.enter_async_context(cluster)
+
+        async def count() -> int:
+            return len(node.machine.state.values)
+
+        first = await connect(1)
+        second = await connect(2)
+        site = Site(
+            members.cluster,
+            first.lock,
+            second.lock,
+            count,
+            lambda: second._connection.caller.call(Coordination.delete, DeleteRange(b"\0", b"\0")),
+            lambda: first.__aexit__(None, None, None),
+        )
+        await asyncio.wait_for(scenario(site), 60)
+
+
+def both_kinds(scenario: Scenario) -> Callable[..., None]:
+    def test(run: Callable[..., None]) -> None:
+        run(scenario=scenario)
+
+    mark = pytest.mark.parametrize("run", [in_a_class, in_the_service], ids=["class", "service"])
+    marked: Callable[..., None] = mark(test)
+    return marked
+
+
+def test_both_have_the_same_options_except_count() -> None:
+    of_service = dict(inspect.signature(Cluster.lock).parameters)
+    del of_service["count"]
+    assert dict(inspect.signature(Client.lock).parameters) == of_service
+
+
+@both_kinds
+async def test_invalid_arguments(site: Site) -> None:
+    names: list[Any] = ["", None, b"a", "\ud800"]
+    for name in names:
+        with pytest.raises(ConfigError, match="name"):
+            site.lock(name)
+    for option in ("ttl", "wait"):
+        for value in (-1, math.inf, math.nan, True, "1"):
+            with pytest.raises(ConfigError, match=option):
+                site.lock("a", **{option: value})
+
+
+@both_kinds
+async def test_the_order_of_the_requests_is_kept(site: Site) -> None:
+    tokens = []
+    inside = []
+
+    async def work(number: int) -> None:
+        await asyncio.sleep(number / 20)
+        async with (site.lock if number % 3 else site.other_lock)("a", ttl=1) as lease:
+            inside.append(number)
+            tokens.append(lease.token)
+            await asyncio.sleep(0 if number else 2)  # longer than the TTL
+            assert inside[-1] == number
+            assert not lease.lost.is_set()
+        assert lease.lost.is_set()
+
+    start = site.world.now
+    await asyncio.gather(*map(work, range(8)))
+    assert inside == [*range(8)]
+    assert tokens == sorted({*tokens})
+    assert site.world.now - start < 2.3  # no waiter has polled
+    assert await site.count() == 0
+
+
+@both_kinds
+async def test_wait_limits_only_the_wait_for_others(site: Site) -> None:
+    async with site.other_lock("a", wait=0):
+        await use(site.lock("b", wait=0))
+        for wait in (0, 1):
+            start = site.world.now
+            with pytest.raises(WaitTimeout, match=f"'a' was not free within {wait} s"):
+                await use(site.lock("a", wait=wait))
+            assert site.world.now - start == pytest.approx(wait, abs=0.1)
+            assert await site.count() == 1
+
+
+@both_kinds
+async def test_one_object_is_shared_by_tasks_but_is_not_reentrant(site: Site) -> None:
+    lock = site.lock("a")
+    async with lock:
+        second = asyncio.create_task(use(lock))
+        with pytest.raises(ConfigError, match="not reentrant"):
+            await use(lock)
+        await asyncio.sleep(0.2)
+        assert not second.done()
+    await second
+
+
+@both_kinds
+async def test_a_cancellation_at_any_time_leaves_nothing(site: Site) -> None:
+    for step in range(15):
+        tasks = asyncio.gather(use(site.lock("a")), use(site.lock("a")))
+        with suppress(TimeoutError):
+            await asyncio.wait_for(tasks, step / 750)
+        await asyncio.sleep(0.1)
+        assert await site.count() == 0
+
+
+@both_kinds
+async def test_a_holder_sees_its_loss_before_the_next_one_begins(site: Site) -> None:
+    await use(site.lock("a"))
+    with pytest.raises(LeaseLost, match="ended before the block"):  # noqa: PT012 - its end raises
+        async with site.lock("a", ttl=1) as first:
+            site.world.network.isolate("client1")
+            start = site.world.now
+            async with site.other_lock("a") as second:
+                assert first.lost.is_set()
+                assert second.token > first.token
+                assert 0.9 < site.world.now - start < 2
+
+
+@both_kinds
+async def test_a_deletion_ends_the_holder_and_moves_the_waiter(site: Site) -> None:
+    with pytest.raises(LeaseLost):  # noqa: PT012 - the end of the block raises it
+        async with site.lock("a") as lease:
+            waiter = asyncio.create_task(use(site.other_lock("a")))
+            await asyncio.sleep(0.2)
+            await site.delete_all()
+            await asyncio.wait_for(asyncio.gather(lease.lost.wait(), waiter), 0.3)
+
+
+@both_kinds
+async def test_a_loss_at_the_end_is_raised_unless_the_block_has_failed(site: Site) -> None:
+    async def lose(error: Exception | None) -> None:
+        async with site.lock("a"):
+            await site.delete_all()
+            if error:
+                raise error
+
+    with pytest.raises(LeaseLost):
+        await lose(None)
+    with pytest.raises(KeyError):
+        await lose(KeyError())
+
+
+@both_kinds
+async def test_a_failed_release_is_no_loss_and_is_repeated(site: Site) -> None:
+    async with site.lock("a", ttl=3600):
+        site.world.network.isolate("client1")
+    assert await site.count() == 1
+    site.world.network.heal()
+    await use(site.other_lock("a", wait=10))
+
+
+@both_kinds
+async def test_a_request_fails_without_a_cluster(site: Site) -> None:
+    site.world.network.isolate("client1")
+    with pytest.raises(Rejected):
+        await use(site.lock("a"))
+
+
+@both_kinds
+async def test_the_end_of_the_connection_is_a_loss_but_no_release(site: Site) -> None:
+    lock = site.lock("a", ttl=1)
+    lease = await lock.__aenter__()
+    await site.close()
+    assert lease.lost.is_set()
+    assert await site.count() == 1
+    await use(site.other_lock("a", wait=2))
