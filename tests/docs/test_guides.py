@@ -39,8 +39,8 @@ TESTED_ELSEWHERE = {
     "testing.md",
 }
 MAX_SHAPES = 2
-#: Pages that show all output of their snippets.
-WITH_OUTPUT = {"indexes.md", "versions.md"}
+#: Pages in docs/objects that show all output of their snippets.
+WITH_OUTPUT = {"indexes.md", "locks.md", "versions.md"}
 OUTPUT = re.compile(r"^```\n\n```text\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
@@ -65,7 +65,7 @@ async def test_the_snippets_run_in_order(
     namespace: dict[str, Any] = {"__name__": "guide"}
     async with AsyncExitStack() as stack:
         stack.push_async_callback(stop_nodes, namespace)
-        if page.name in COORDINATION_PAGES:
+        if page.parent.name == "coordination" and page.name in COORDINATION_PAGES:
             cluster = Cluster(lambda: single_node(tmp_path / "service"))
             namespace["cluster"], first = await stack.enter_async_context(cluster), []
         for is_shape, code in own if page.name == "tutorial.md" else [*first, *own]:
@@ -73,7 +73,7 @@ async def test_the_snippets_run_in_order(
                 await run(code, namespace)
     assert sum(is_shape for is_shape, _ in own) <= MAX_SHAPES
     assert page.name != "fault-runs.md" or "seed 1: ok" in capsys.readouterr().out
-    if page.name in WITH_OUTPUT:
+    if page.parent.name == "objects" and page.name in WITH_OUTPUT:
         check_output(page, capsys.readouterr().out)
 
 
