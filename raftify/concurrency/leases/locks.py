@@ -34,7 +34,7 @@ _RELEASE_SECONDS: Final = 0.1
 
 
 @dataclass(frozen=True, slots=True)
-class Contender(Generic[L]):
+class LockRequest(Generic[L]):
     """The result of a request for a lock.
 
     Attributes:
@@ -55,7 +55,7 @@ class FairLock(LeaseManager[L]):
         self._ttl = check_seconds("ttl", ttl, MIN_TTL)
         self._wait = None if wait is None else check_seconds("wait", wait)
 
-    async def _request(self) -> Contender[L]:
+    async def _request(self) -> LockRequest[L]:
         """Become a contender. If this raises an exception, no lease of this call may remain."""
         raise NotImplementedError
 

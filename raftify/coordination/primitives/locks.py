@@ -25,7 +25,7 @@ from itertools import groupby
 
 from raftify.concurrency.leases.backend import LOGGER, is_temporary
 from raftify.concurrency.leases.lease import Lease, LeaseValidity
-from raftify.concurrency.leases.locks import Contender, FairLock
+from raftify.concurrency.leases.locks import FairLock, LockRequest
 from raftify.concurrency.watch import ClusterWatch
 from raftify.coordination.primitives.connection import Connection, OwnKey
 from raftify.coordination.store.callers import R
@@ -67,7 +67,7 @@ class Lock(FairLock[Lease]):
         #: The value of the key. If it is empty, the key has the host name and the process id.
         self._holder = ""
 
-    async def _request(self) -> Contender[Lease]:
+    async def _request(self) -> LockRequest[Lease]:
         connection = self._connection
         holder = self._holder or connection.process_name()
         arguments = self._name, self._ttl, self._count, holder.encode()
@@ -75,8 +75,8 @@ class Lock(FairLock[Lease]):
         position = await connection.acquire(self._what, Coordination.request_lock, *arguments)
         lease = Lease(connection, self._what, OwnKey(connection, position.own), validity)
         if not position.blockers:
-            return Contender(lease, None)
-        return Contender(lease, partial(self._wait_for_predecessors, lease.token, position))
+            return LockRequest(lease, None)
+        return LockRequest(lease, partial(self._wait_for_predecessors, lease.token, position))
 
     async def _wait_for_predecessors(self, token: int, position: LockPosition | None) -> bool:
         while position and position.blockers:

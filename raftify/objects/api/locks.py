@@ -34,7 +34,7 @@ from weakref import WeakValueDictionary
 
 from raftify.concurrency.leases.backend import BlockEnd, LeaseBackend
 from raftify.concurrency.leases.lease import Lease, LeaseValidity
-from raftify.concurrency.leases.locks import Contender, FairLock
+from raftify.concurrency.leases.locks import FairLock, LockRequest
 from raftify.errors import LeaseLost, LocalApplyPending, NodeStopped, RaftifyError, Upgrading
 from raftify.objects.leader.fences import fence_header
 from raftify.objects.state.bases.locks import (
@@ -124,7 +124,11 @@ class HeldLock(Lease, Generic[S]):
     async def read(
         self, query: Callable[Concatenate[S, P], R], /, *args: P.args, **kwargs: P.kwargs
     ) -> R:
-        """Like `Client.read`. It does not check the lock, because the next `call` does that."""
+        """Like `Client.read`. It does not check the lock, because the next `call` does that.
+
+        Raises:
+            Exception: see `Client.read`.
+        """
         return await self._caller.read(query, *args, **kwargs)
 
     def with_options(
@@ -143,7 +147,7 @@ class StateLock(FairLock[HeldLock[S]]):
         super().__init__(check_lock_name(name), ttl, wait)
         self._caller = caller
 
-    async def _request(self) -> Contender[HeldLock[S]]:
+    async def _request(self) -> LockRequest[HeldLock[S]]:
         backend = self._caller._lock_backend()
         caller = self._caller._only_timeout()
         name = self._name
@@ -158,7 +162,7 @@ class StateLock(FairLock[HeldLock[S]]):
         own = OwnLock(backend, caller, (name, turn.token), secret)
         held = HeldLock[S](self._caller, self._what, own, validity)
         backend.contenders[own.key] = held
-        return Contender(held, partial(own.wait_for_turn, turn) if turn.blocker else None)
+        return LockRequest(held, partial(own.wait_for_turn, turn) if turn.blocker else None)
 
 
 class LockBackend(LeaseBackend["OwnLock"]):
@@ -224,18 +228,28 @@ class OwnLock:
 
     async def wait_for_turn(self, first: LockTurn) -> bool:
         """Return True when this contender holds the lock, or False if its record was deleted."""
-        read_turn = partial(self.caller.read, Locks.raftify_lock_turn, *self.key)
-        pass_expired = partial(_call, self.caller, Locks.raftify_pass_expired, *self.key)
         turn: LockTurn | None = first
         while turn is not None and turn.blocker:
             if turn.seconds:
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(turn.seconds, _READ_PERIOD)):
                         await self._wait_for_blocker(turn)
-                turn = await self.backend.repeat(read_turn)
+                turn = await self._read_turn()
             else:
-                turn = await self.backend.repeat(pass_expired)
+                turn = await self._pass_expired()
         return turn is not None
+
+    async def _read_turn(self) -> LockTurn | None:
+        try:
+            return await self.caller.read(Locks.raftify_lock_turn, *self.key)
+        except RaftifyError:
+            # A read can fail because of one member, for example its crash or its release. The
+            # command has the same result, and fails only if the cluster refuses it.
+            return await self._pass_expired()
+
+    async def _pass_expired(self) -> LockTurn | None:
+        attempt = partial(_call, self.caller, Locks.raftify_pass_expired, *self.key)
+        return await self.backend.repeat(attempt)
 
     async def _wait_for_blocker(self, turn: LockTurn) -> None:
         """Return when the contender before this one may have ended."""
