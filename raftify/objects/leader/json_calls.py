@@ -13,7 +13,7 @@ encoded failure (`values/methods.py`), as the executor and the child processes p
 Invariants:
 
 - A command whose result has no JSON form, or whose JSON is too large, has no effect.
-- A JSON call cannot name a method that raftify defines, such as those of `Locks`. They belong to a
+- A JSON call cannot name the methods of `Locks`, except for `lock_holders`. They belong to a
   protocol with raftify's own client.
 - The arguments of an internal command are not converted for a client.
 """
@@ -38,6 +38,7 @@ from raftify.errors import (
 )
 from raftify.objects.jobs.idempotency import run_with_key, split_key
 from raftify.objects.prefixes import JSON_PREFIX
+from raftify.objects.state.bases.locks import is_lock_method
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import (
@@ -149,18 +150,14 @@ def unknown_method(name: str, known: list[str]) -> UnsupportedCommand:
 def find_method(definition: Definition, name: str) -> Method:
     """Return the command or query that a JSON call names, or raise UnsupportedCommand."""
     method = definition.commands.get(name) or definition.queries.get(name)
-    if method is None or _is_of_raftify(method):
+    if method is None or is_lock_method(method):
         raise unknown_method(name, [each.name for each in _methods_of(definition)])
     return method
 
 
 def _methods_of(definition: Definition) -> list[Method]:
     methods = (*definition.commands.values(), *definition.queries.values())
-    return [method for method in methods if not _is_of_raftify(method)]
-
-
-def _is_of_raftify(method: Method) -> bool:
-    return method.function.__module__.startswith("raftify.")
+    return [method for method in methods if not is_lock_method(method)]
 
 
 def list_methods(definition: Definition) -> bytes:

@@ -32,6 +32,7 @@ from __future__ import annotations
 
 import inspect
 from collections import Counter
+from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
@@ -96,7 +97,8 @@ class LockTurn(NamedTuple):
     seconds: float = 0.0
 
 
-class LockHolder(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class LockHolder:
     """The holder of one lock; see `Locks.lock_holders`.
 
     Attributes:
@@ -148,7 +150,7 @@ class Locks(State):
             else:
                 seconds = record.ttl if clock.is_interrupted(record) else clock.remaining(record)
                 holders[name] = LockHolder(name, token, record.process, round(seconds, 3), 0)
-        return [holder._replace(waiters=waiters[name]) for name, holder in holders.items()]
+        return [replace(holder, waiters=waiters[name]) for name, holder in holders.items()]
 
     @command(raises=(ConfigError,))
     def raftify_request_lock(self, name: str, ttl: float, process: str, secret: bytes) -> LockTurn:
