@@ -6,14 +6,19 @@ the method converts it (`leader/json_calls.py`).
 
 A command is a request of a `Session`, like the call of a Python program. So it is repeated after a
 failure of the leader, and takes effect at most once. Commands and queries wait for an upgrade.
+
+A member runs a query itself. But during a rolling release, its class can be older or newer than the
+data, for minutes. It then passes the query to the leader, which answers a Python client, too.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
+from typing import Final
 
-from raftify.errors import MalformedMessage, OutcomeUnknown
+from raftify.errors import MalformedMessage, OutcomeUnknown, ShapeMismatch, Upgrading
 from raftify.objects.api.caller import as_administrator, create_session
 from raftify.objects.api.upgrading import run_through_upgrade
 from raftify.objects.jobs.idempotency import key_header
@@ -24,10 +29,14 @@ from raftify.objects.leader.json_calls import (
     decode_methods,
     encode_json_call,
 )
-from raftify.objects.prefixes import JSON_PREFIX, METHODS_QUERY
+from raftify.objects.prefixes import JSON_PREFIX, METHODS_QUERY, RELAY_PREFIX
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.service import Caller
+
+#: The caller of the queries that members pass to the leader. No certificate has this name, so they
+#: have their own share of the leader's limits.
+_RELAYING_MEMBER: Final = Caller("relayed query", is_administrator=True)
 
 
 class JsonCommands:
@@ -83,10 +92,26 @@ async def read_json(
         RaftifyError: as for `Client.read`.
     """
     data = JSON_PREFIX + encode_json_call(name, arguments)
-    query: Callable[..., Awaitable[bytes]] = target.query
-    if isinstance(target, RaftServiceClient):
-        query = partial(target.query, can_crash=True)
-    return decode_answer(await run_through_upgrade(lambda left: query(data, timeout=left), timeout))
+
+    async def attempt(left: float) -> bytes:
+        if isinstance(target, Raft):
+            return await _query_on_member(target, data, left)
+        return await target.query(data, timeout=left, can_crash=True)
+
+    return decode_answer(await run_through_upgrade(attempt, timeout))
+
+
+async def _query_on_member(raft: Raft, data: bytes, timeout: float) -> bytes:
+    """Run a query on this member, or on the leader if this release cannot read the data."""
+    now = asyncio.get_running_loop().time
+    deadline = now() + timeout
+    try:
+        return await raft.query(data, timeout=timeout)
+    except (ShapeMismatch, Upgrading):
+        if raft.is_leader() or now() >= deadline:
+            raise
+    left = max(deadline - now(), 0.001)
+    return await raft.request(RELAY_PREFIX + data, timeout=left, caller=_RELAYING_MEMBER)
 
 
 async def read_methods(target: Raft | RaftServiceClient, timeout: float) -> list[MethodDescription]:

@@ -72,6 +72,7 @@ from raftify.objects.prefixes import (
     OPERATE_PREFIX,
     PAGE_PREFIX,
     POSITION_QUERY,
+    RELAY_PREFIX,
 )
 from raftify.objects.processes.queries import ChildQuery
 from raftify.objects.reads import Queries, ReadRunners, Reads, ThreadReadRunners
@@ -270,7 +271,17 @@ class MemberService:
             if not caller.is_administrator:
                 raise PermissionDenied("only an administrator can see the arguments of jobs")
             return self._answer_administrator(data)
+        if data.startswith(RELAY_PREFIX):
+            return self._answer_relayed(data[len(RELAY_PREFIX) :], caller, deadline)
         return self._pipeline.request(data, caller)
+
+    async def _answer_relayed(self, query: bytes, caller: Caller, deadline: float) -> bytes:
+        """Answer a query that a follower has passed on; see `json_calls.py`."""
+        # Unlike a query, a request reserves no memory of its client for a large response.
+        if not caller.is_administrator:
+            raise PermissionDenied("only a member can pass on a query")
+        left = deadline - asyncio.get_running_loop().time()
+        return await self._raft.query(query, timeout=max(left, 0.001))
 
     async def _answer_administrator(self, data: bytes) -> bytes:
         """Answer a `PageRequest` linearizably, and with the arguments of the jobs."""

@@ -114,7 +114,7 @@ RAFT: Final[Table] = {
     "services": {},
     "majority_clock": {},
     "serve": {"service": "service"},
-    "request": {"data": "payload", "timeout": "timeout"},
+    "request": {"data": "payload", "timeout": "timeout", "caller": "caller"},
     "leadership": {"term": "term"},
     "inspect": {"decoder": "decoder"},
     "metrics": {},

@@ -159,6 +159,7 @@ KINDS: Final[Mapping[str, Kind]] = {
     ),
     "callback": Kind(print, (None, 7, "start", [])),
     "stop": Kind(None, (7, "stop", [])),
+    "caller": Kind(None, (7, "shop", ("shop", True))),
     "decoder": Kind(None, (7, "mine:Entry", [])),
     "addresses": Kind(
         "127.0.0.1:9", (None, 7, b"a:1", [7], [None], Anything()), empty=("", [], [""]),

@@ -13,6 +13,7 @@ from tests.raft.api.bad_calls import public_calls
 ONLY_ON_NODE = {
     "propose": {"term", "wait_for_apply"},  # they refer to the local node
     "request_id": {"peer_addr", "secret", "insecure", "config"},  # see `create_client`
+    "request": {"caller"},  # only a member can act for a client
     "inspect": {"decoder"},  # a client receives no log entries
 }
 ONLY_ON_CLIENT = {
