@@ -3,9 +3,10 @@
 A member receives each request and query as bytes. Most are plain calls of a command or a query. The
 others are calls with an idempotency key, requests of an operator, and queries of the tools and the
 watches. This module only defines their prefixes. `member.py` checks them, except for
-`FENCE_PREFIX` and `KEY_PREFIX`, which `leader/fences.py` checks. The request for a command begins
-with the header of its `Session`. A fence, an idempotency key and the call follow in this order, and
-the first two are optional. `ADMINISTRATOR_PREFIX` and then `JSON_PREFIX` can precede the header.
+`FENCE_PREFIX` and `KEY_PREFIX`, which `leader/calls/fences.py` checks. The request for a command
+begins with the header of its `Session`. A fence, an idempotency key and the call follow in this
+order, and the first two are optional. `ADMINISTRATOR_PREFIX` and then `JSON_PREFIX` can precede the
+header; `leader/pipeline.py` checks these two.
 
 A plain call is a MessagePack array. No MessagePack value begins with the byte 0xC1, so each prefix
 begins with that byte. No prefix is the beginning of another one, or of the header of a `Session`.

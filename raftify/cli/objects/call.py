@@ -24,7 +24,7 @@ from raftify.cli.output import print_json
 from raftify.errors import ConfigError, MalformedMessage, NodeStopped, OutcomeUnknown
 from raftify.errors.text import printable
 from raftify.objects.api.json_calls import JsonCommands, read_json, read_methods
-from raftify.objects.leader.json_calls import (
+from raftify.objects.leader.calls.json_calls import (
     JsonAnswer,
     MethodDescription,
     ParameterDescription,

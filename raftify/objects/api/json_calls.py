@@ -2,7 +2,7 @@
 
 The gRPC service for other languages (`json_rpc.py`) sends such calls through its member, and
 `raftify-cli call` through a client. Both pass the JSON on without reading it. The member that runs
-the method converts it (`leader/json_calls.py`).
+the method converts it (`leader/calls/json_calls.py`).
 
 A command is a request of a `Session`, like the call of a Python program. So it is repeated after a
 failure of the leader, and takes effect at most once. Commands and queries wait for an upgrade.
@@ -22,7 +22,7 @@ from raftify.errors import MalformedMessage, OutcomeUnknown, ShapeMismatch, Upgr
 from raftify.objects.api.caller import as_administrator, create_session
 from raftify.objects.api.upgrading import run_through_upgrade
 from raftify.objects.jobs.idempotency import key_header
-from raftify.objects.leader.json_calls import (
+from raftify.objects.leader.calls.json_calls import (
     JsonAnswer,
     MethodDescription,
     decode_answer,

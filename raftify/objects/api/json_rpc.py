@@ -40,7 +40,7 @@ from raftify.errors.responses import response_too_large
 from raftify.errors.text import short_line
 from raftify.objects.api import state_service_pb2 as pb
 from raftify.objects.api.json_calls import JsonCommands, read_json, read_methods
-from raftify.objects.leader.json_calls import JsonAnswer, find_method
+from raftify.objects.leader.calls.json_calls import JsonAnswer, find_method
 from raftify.objects.state.definition import Definition
 from raftify.raft.api.raft import Raft
 from raftify.raft.transport.services import (

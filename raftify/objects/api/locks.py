@@ -2,7 +2,7 @@
 
 `concurrency/leases/` has the renewal, the `with` block and the rules of a wait, which the
 coordination service shares. This module connects them to the commands of `Locks`
-(`state/bases/locks.py`). A `HeldLock` adds a fence to each call (`leader/fences.py`).
+(`state/bases/locks.py`). A `HeldLock` adds a fence to each call (`leader/calls/fences.py`).
 
 A waiter waits until the record directly before its own is deleted or reaches its deadline, and then
 reads its place again. For example, the tokens 7, 8 and 9 request a lock. The release of 7 wakes
@@ -36,7 +36,7 @@ from raftify.concurrency.leases.backend import BlockEnd, LeaseBackend
 from raftify.concurrency.leases.lease import Lease, LeaseValidity
 from raftify.concurrency.leases.locks import FairLock, LockRequest
 from raftify.errors import LeaseLost, LocalApplyPending, NodeStopped, RaftifyError, Upgrading
-from raftify.objects.leader.fences import fence_header
+from raftify.objects.leader.calls.fences import fence_header
 from raftify.objects.state.bases.locks import (
     SECRET_BYTES,
     LockKey,

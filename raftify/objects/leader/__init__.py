@@ -2,8 +2,7 @@
 
 pipeline.py    on the event loop: queues the requests, appends the entries, answers the callers
 executor.py    runs a batch of requests as transactions, and returns their entry
-json_calls.py  converts the arguments and the result of a call with JSON
-fences.py      runs a call through a held lock only while that lock is held
+calls/         calls with JSON, and calls through a held lock
 pauses.py      delays the calls of a command that hangs or crashes again and again
 turns.py       gives callers and operators their turn between slow timers
 watchdog.py    reports a member whose executor completes no job
@@ -14,5 +13,5 @@ upgrade_run.py the pause, the progress and the failed attempts of an upgrade
 threads.py     runs the executor on a thread
 
 Each member creates these objects, because it can become leader. Reads also use `clocks.py`,
-`json_calls.py`, `shapes.py` and `threads.py`, on any member.
+`calls/`, `shapes.py` and `threads.py`, on any member.
 """

@@ -34,8 +34,8 @@ from typing import Final, NamedTuple
 from raftify.errors import RaftifyError
 from raftify.objects.jobs.idempotency import split_key
 from raftify.objects.jobs.steps import RunTimer, decode_step
+from raftify.objects.leader.calls.fences import split_fence
 from raftify.objects.leader.executor import Request
-from raftify.objects.leader.fences import split_fence
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import WARNING_SECONDS, Replica
 from raftify.objects.values.methods import split_call
