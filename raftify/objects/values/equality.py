@@ -129,7 +129,7 @@ class _Hasher:
             return self._dict(form, plain, deeper(depth))
         if wire is list:
             return self._items(form, plain, deeper(depth))
-        return _scalar(plain, wire)
+        return scalar_bytes(plain, wire)
 
     def _fields(self, form: FieldsForm, plain: dict[Any, Any], depth: int) -> bytes:
         known = {attribute.stored_name: attribute for attribute in form.attributes}
@@ -179,7 +179,8 @@ def _digest(label: str, parts: Iterable[bytes]) -> bytes:
     return pack([blake2b(pack([label, *parts]), digest_size=16).digest()])
 
 
-def _scalar(plain: Any, wire: object) -> bytes:
+def scalar_bytes(plain: Any, wire: object) -> bytes:
+    """Return bytes that are equal for equal values without parts."""
     if wire in _NUMBERS:
         return _number(plain if wire in (int, float) else ANY.read(plain, 0))
     if wire in _TIMES:

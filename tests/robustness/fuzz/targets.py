@@ -16,6 +16,7 @@ TARGETS = {
     "machines": ("examples", r"^examples\.(?!support)"),
     "values": ("objects", r"objects\.values"),
     "json_calls": ("json_calls", r"json_calls|json_rpc|values\.json|cli\.objects\.call"),
+    "json_values": ("objects", r"objects\.values\.(json|forms)"),
     "service": ("cluster", r"objects\.(member|jobs|store|watch|leader\.(pipeline|shapes))"),
     "etcd": ("cluster", r"coordination\.(etcd|store)"),
     "administration": ("cluster", r"\.membership\.|raft\.peers|node\.service|loop\.(conf|prop)"),

@@ -14,6 +14,10 @@ changes do not show the source of a value. So if no changed record has a field w
 each field counts as missing that the command sets to its own default, or to that of the missing
 name. This can refuse a harmless call, which is better than a lost value.
 
+A program in another language can be older, too, and then its JSON lacks the field. But it also
+omits a field to get the default, in each release. So only the fields with an omitted name count for
+it, and an omitted parameter simply has its default.
+
 The check compares all records that the command has changed. So it also finds a record that is
 deleted and then stored again, under any key and in any table.
 
@@ -171,6 +175,15 @@ def older_caller(label: str, problem: str, missing: set[str]) -> UnsupportedComm
     return UnsupportedCommand(
         f"{label} had no effect: {problem}, but the release of the caller does not have {names}, "
         "so the caller could not pass a value. Install the release of the members in the caller"
+    )
+
+
+def json_caller(label: str, problem: str, omitted: set[str]) -> UnsupportedCommand:
+    """Like `older_caller`, for a call from JSON."""
+    names = ", ".join(f"`{name}`" for name in sorted(omitted))
+    return UnsupportedCommand(
+        f"{label} had no effect: {problem}, but an object in the JSON lacks {names}. Send each "
+        "field of the object, also one that should get its default"
     )
 
 

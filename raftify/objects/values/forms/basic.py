@@ -47,7 +47,7 @@ from decimal import Decimal
 from enum import Enum, Flag
 from functools import reduce
 from types import NoneType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from msgspec import Struct, msgpack
 from msgspec.msgpack import Ext
@@ -140,6 +140,14 @@ class TypeLayout(Struct, omit_defaults=True):
     added: list[str] = []
 
 
+class TextEncoding(NamedTuple):
+    """The encoding of a `str` or of `bytes` in JSON, such as base64. `decode` raises ValueError."""
+
+    name: str
+    encode: Callable[[bytes], bytes]
+    decode: Callable[[bytes], bytes]
+
+
 class Form:
     """The base class of all forms. `depth` is the number of containers around a value."""
 
@@ -157,6 +165,8 @@ class Form:
     native: type | None = None
     #: A value cannot be changed in place, so a transaction need not encode it again.
     is_immutable = True
+    #: Only for the JSON of an argument or a result, such as that of `Base64Bytes`.
+    encoding: TextEncoding | None = None
 
     def write(self, value: Any, depth: int) -> Any:
         """Return the plain data of `value`, or raise Mismatch."""

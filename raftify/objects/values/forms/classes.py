@@ -24,6 +24,8 @@ Invariants:
 - The validators of an argument run again on the member, because the caller can have another
   release. They get a copy: they can refuse the argument, but cannot change it. They do not run for
   the stored arguments of a job, or for a plain dataclass with an `InitVar`.
+- A caller with JSON has run no constructor. So its call gets the instance that the validators and
+  `__post_init__` have produced, as the call of a Python program would.
 - An attribute that is not a field would be lost, so encoding its instance raises Mismatch. The
   value of a `cached_property` is the exception. For the same reason, `check_constant` refuses a
   mutable class attribute of a record's class with ConfigError.
@@ -79,6 +81,8 @@ IGNORABLE: Final = 1
 ABSENT: Final = None
 #: A key of the map with all arguments: the version of the caller's class, unless it is 1.
 VERSION: Final = 2
+#: The value for `VERSION` in a call that a member has converted from JSON. Its caller has no class.
+FROM_JSON: Final = 0
 #: The name of the field for the extra values of a model.
 EXTRA: Final = "__pydantic_extra__"
 
@@ -103,7 +107,12 @@ class Difference(Enum):
     MISSING = 1
     #: The reader lacks it, and has ignored it because the writer has passed the default.
     IGNORED = 2
+    #: The JSON of a call lacks this field of an object, so the reader has used the default.
+    OMITTED = 3
 
+
+#: True while the arguments of a call from JSON are read.
+IS_FROM_JSON: Final = ContextVar("raftify.is_from_json", default=False)
 
 #: Collects each difference in a call or a result, with its stored name. The first difference in a
 #: call creates the set, so that a call of the same release pays nothing. Each transaction has a new
@@ -195,8 +204,12 @@ class FieldsForm(Form):
         """Return an instance with `values`, which were read from the map `plain`."""
         return values
 
-    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
-        """Run the validators of the class on `values`."""
+    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        """Run the validators of the class on `values`, and return the instance that they give."""
+
+    def needs_from_json(self, attribute: Attribute) -> bool:
+        """Return True if the JSON of an argument must have this field."""
+        return attribute.factory is None and not attribute.is_optional
 
     def write(self, value: Any, depth: int) -> Any:
         if type(value) not in self.types:
@@ -254,6 +267,8 @@ class FieldsForm(Form):
         if not is_complete or len(plain) != len(values):
             self._check_unknown(plain, is_complete=is_complete)
         if self.validates and not IS_STORED.get():
+            if IS_FROM_JSON.get():
+                return self._create(values, plain)
             try:
                 self.validate(values if self._has_immutable_fields else deepcopy(values), plain)
             except Exception as error:  # noqa: BLE001 - a validator can raise any
@@ -263,6 +278,13 @@ class FieldsForm(Form):
                 ) from None
         return self.build(values, plain)
 
+    def _create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        """Return the instance that the constructor gives for the fields of a call from JSON."""
+        try:
+            return self.validate(values, plain)
+        except Exception as error:  # noqa: BLE001 - a validator can raise any
+            raise Violation(f"{self.label} does not accept its fields: {error}") from None
+
     def _read_missing(self, name: str, values: dict[str, Any]) -> None:
         """Put the default of a field that the map lacks into `values`, or raise Mismatch."""
         attribute = self._by_name[name]
@@ -271,6 +293,8 @@ class FieldsForm(Form):
         # The default of an optional parameter is a sentinel, which no release sends.
         if not attribute.is_optional:
             self._note(Difference.MISSING, [attribute.stored_name])
+        if self.validates and IS_FROM_JSON.get():
+            return  # the constructor gives the default
         if attribute.default is not MISSING:
             values[name] = attribute.form.read(attribute.default, 0)
         elif attribute.factory and self.purpose is not Purpose.RECORD:
@@ -291,6 +315,8 @@ class FieldsForm(Form):
 
     def _note(self, difference: Difference, names: Collection[str]) -> None:
         """Add `names` to `DIFFERENCES`."""
+        if difference is Difference.MISSING and IS_FROM_JSON.get():
+            difference = Difference.OMITTED
         differences = DIFFERENCES.get()
         if differences is None and names and self.purpose is Purpose.ARGUMENT:
             differences = set()
@@ -370,8 +396,9 @@ class DataclassForm(FieldsForm):
         self.types = (owner,)
         # A class with empty `__slots__` has no `__dict__` either.
         self._has_slots = not owner.__dictoffset__ or bool(_slots_of(owner))
-        # A field with `init=False` can have its default only in the class.
-        self._reads_attributes = self._has_slots or not all(field.init for field in fields(owner))
+        #: The fields with `init=False`. Such a field can have its default only in the class.
+        self._computed = {field.name for field in fields(owner) if not field.init}
+        self._reads_attributes = self._has_slots or bool(self._computed)
         # Optimized: `setattr` is faster, but would run a `__setattr__` of the class.
         self._set: Callable[..., None] = setattr if owner.__setattr__ is _set else _set
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
@@ -409,12 +436,21 @@ class DataclassForm(FieldsForm):
             _set(instance, "__dict__", values)
         return instance
 
-    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
+    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         if self._is_pydantic:
             given = [a.name for a in self.attributes if not _has_default(a, plain)]
-            self._check.run({name: values[name] for name in given}, {})
+            instance = self._check.run({name: values[name] for name in given}, {})
         else:
-            self.owner(**{name: values[name] for name in self._parameters})
+            instance = self.owner(**{n: values[n] for n in self._parameters if n in values})
+        if self._computed and IS_FROM_JSON.get():
+            # A caller in Python could also assign such a field after the constructor.
+            for name in values.keys() & self._computed:
+                _set(instance, name, values[name])
+        return instance
+
+    def needs_from_json(self, attribute: Attribute) -> bool:
+        is_computed = self.validates and attribute.name in self._computed
+        return not is_computed and super().needs_from_json(attribute)
 
 
 class ModelForm(FieldsForm):
@@ -518,7 +554,11 @@ class ModelForm(FieldsForm):
                     names.add(attribute.name)
         return names
 
-    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> None:
+    def needs_from_json(self, attribute: Attribute) -> bool:
+        # Only pydantic can run a default factory that takes the other fields.
+        return bool(self.owner.__pydantic_fields__[attribute.name].is_required())
+
+    def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         # pydantic does not validate defaults, so the unset fields are omitted. But a caller could
         # list any field as unset to avoid its validator. So an unset field is omitted only if it
         # equals its constant default.
@@ -527,7 +567,7 @@ class ModelForm(FieldsForm):
         names |= self._adopt(extra, fields, plain)
         if self.owner.__pydantic_root_model__:
             names.add("root")
-        self._check.run({name: fields[name] for name in names - {EXTRA}}, extra)
+        return self._check.run({name: fields[name] for name in names - {EXTRA}}, extra)
 
 
 def _slots_of(owner: type) -> set[str]:

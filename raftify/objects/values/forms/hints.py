@@ -77,6 +77,7 @@ from raftify.objects.values.forms.pydantic_types import (
     record_checks_in,
     recursive_model,
     value_hint,
+    with_encoding,
 )
 from raftify.objects.values.forms.resolution import (
     Reference,
@@ -163,7 +164,7 @@ class FormBuilder:
                 for value in get_args(option):
                     literals.setdefault(type(value), []).append(value)
                 continue
-            form = self._single(option, place)
+            form = self._with_encoding(self._single(option, place), notes)
             # With this setting, a pydantic model holds the value of an enum instead of its member.
             allows_values = getattr(self._owner, "model_config", {}).get("use_enum_values")
             if allows_values and isinstance(form, basic.EnumForm):
@@ -174,13 +175,24 @@ class FormBuilder:
             members.append((aliases[0] if aliases else None, form))
         members += [(None, _literal(kind, values, place)) for kind, values in literals.items()]
         if any(form.unwrap() is ANY for _, form in members):
-            if all(form.unwrap() in (ANY, *SCALARS.values()) for _, form in members):
+            if all(
+                form.unwrap() in (ANY, *SCALARS.values()) or form.encoding for _, form in members
+            ):
                 return _merged(ANY, members)
             raise ConfigError(f"{place} has a union with Any: name each class, or use only Any")
         tagged = _with_tags(_without_repetitions(members), place)
         if len(tagged) == 1:
             return tagged[0][1]
         return basic.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
+
+    def _with_encoding(self, form: Form, notes: tuple[Any, ...]) -> Form:
+        """Return `form` with the encoding of its JSON. That of a record needs no class."""
+        if self.purpose is Purpose.RECORD:
+            return form
+        owner = self._owner
+        config = getattr(owner, "model_config", None) or getattr(owner, "__pydantic_config__", {})
+        setting = "val_json_bytes" if self.purpose is Purpose.ARGUMENT else "ser_json_bytes"
+        return with_encoding(form, notes, config.get(setting))
 
     def _with_checks(self, form: Form, hint: Any, notes: tuple[Any, ...], place: str) -> Form:
         """Return `form` with the limits and the other checks in `notes` that this purpose needs."""

@@ -18,7 +18,8 @@ as `pattern` at the end of the command, together with the other limits (`values/
 
 Invariants:
 
-- The result of a check is dropped, so a check never changes a value.
+- The result of a check is dropped, so a check never changes a value. Only a call from JSON uses the
+  instance of `ModelCheck`, because its caller has not run the validators.
 - No check depends on the member's files or modules: such types are refused as arguments.
 - pydantic is recognized by its attributes, and never imported, because it is optional.
 """
@@ -27,8 +28,11 @@ from __future__ import annotations
 
 import re
 import sys
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from binascii import hexlify, unhexlify
 from collections.abc import Iterator
 from contextlib import suppress
+from copy import copy
 from datetime import date, datetime
 from decimal import Decimal
 from functools import cached_property
@@ -44,7 +48,13 @@ from typing import Any, Final, get_args, get_origin
 
 from raftify.errors import ConfigError
 from raftify.objects.values.forms.aliases import annotate
-from raftify.objects.values.forms.basic import Form, LimitedForm, Violation, constraints_in
+from raftify.objects.values.forms.basic import (
+    Form,
+    LimitedForm,
+    TextEncoding,
+    Violation,
+    constraints_in,
+)
 from raftify.objects.values.forms.resolution import expand_alias, hints_of, is_alias
 
 #: The hints that check a value of another class.
@@ -91,6 +101,10 @@ _RECORD_CHECKS: Final[dict[Any, tuple[str, ...]]] = {
 }
 #: Attributes of metadata that can change a value. `func` is that of a validator.
 _CHANGES: Final = ("func", "strip_whitespace", "to_lower", "to_upper")
+_BYTES_SETTINGS: Final[dict[str | None, TextEncoding]] = {
+    "base64": TextEncoding("base64url", urlsafe_b64encode, urlsafe_b64decode),
+    "hex": TextEncoding("lower-case hex", hexlify, unhexlify),
+}
 _EXTRA: Final = "__pydantic_extra__"
 
 
@@ -125,6 +139,22 @@ def recursive_model(hint: Any, owner: Any) -> type | None:
 def is_encoded_text(note: Any) -> bool:
     """Return True for the metadata of a type such as `Base64Str` or `Base64Bytes`."""
     return any(pydantic_name(kind) in ("EncodedStr", "EncodedBytes") for kind in type(note).__mro__)
+
+
+def with_encoding(form: Form, notes: tuple[Any, ...], setting: str | None) -> Form:
+    """Return `form`, or a copy with the encoding that pydantic uses for its JSON.
+
+    Args:
+        setting: `val_json_bytes` or `ser_json_bytes` of the enclosing model.
+    """
+    encoding = _BYTES_SETTINGS.get(setting) if form.kind == "bytes" else None
+    for encoder in (note.encoder for note in notes if is_encoded_text(note)):
+        encoding = TextEncoding(encoder.get_json_format(), encoder.encode, encoder.decode)
+    if encoding is None or form.kind not in ("str", "bytes"):
+        return form
+    encoded = copy(form)
+    encoded.encoding = encoding
+    return encoded
 
 
 def check_supported(hint: Any, notes: tuple[Any, ...], place: str, *, is_argument: bool) -> None:
@@ -245,8 +275,12 @@ class ModelCheck:
     def __init__(self, owner: Any) -> None:
         self._owner = owner
 
-    def run(self, values: dict[str, Any], extra: dict[str, Any]) -> None:
-        """Raise ValueError if pydantic refuses `values`, which have the names of the fields."""
+    def run(self, values: dict[str, Any], extra: dict[str, Any]) -> Any:
+        """Return the instance for `values`, which have the names of the fields.
+
+        Raises:
+            ValueError: pydantic refuses them.
+        """
         if repeated := extra.keys() & {*self._owner.__pydantic_fields__, *self._aliases.values()}:
             raise ValueError(f"the extra value {min(repeated)} has the name of a field")
         given = self._encoded(_EXTRA, dict(extra))
@@ -254,7 +288,7 @@ class ModelCheck:
             given[self._aliases.get(name, name)] = self._encoded(name, value)
         is_root = getattr(self._owner, "__pydantic_root_model__", False)
         try:
-            self._owner.__pydantic_validator__.validate_python(
+            return self._owner.__pydantic_validator__.validate_python(
                 given["root"] if is_root else given,
                 strict=False,
                 by_alias=bool(self._aliases),

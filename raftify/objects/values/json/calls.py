@@ -12,9 +12,10 @@ Creating a `MethodJson` walks all types of the method, so keep it. It can be use
 
 Invariants:
 
-- No code of the user's classes runs here. The leader runs it when it decodes the call.
+- No constructor and no validator runs here. They run when the method's arguments are decoded,
+  within its time limit.
 - The work for a text is limited like that for the bytes of a call (`forms/budget.py`). It can still
-  take a second, so a large text must not be converted on the event loop.
+  take seconds, so a large text must not be converted on the event loop.
 - An error names the argument, and never contains its value.
 """
 
@@ -98,7 +99,7 @@ class MethodJson:
                 raise Mismatch("the JSON has too many levels") from None
         except Mismatch as error:
             raise ConfigError(self._method.describe_invalid(error)) from None
-        return self._method.encode_plain_request(plain)
+        return self._method.encode_json_request(plain)
 
     def _read_arguments(self, text: bytes) -> dict[object, object]:
         if has_more_values(text, MAX_VALUES):

@@ -6,7 +6,8 @@ also has the forms, and `type_of_form` adds what only the class knows:
 - the Python name of a field that has `StoredAs`,
 - the values of an enum,
 - that a class is a named tuple or a root model,
-- the defaults that are not constant.
+- the defaults that are not constant,
+- that a text or bytes are encoded, as in `Base64Bytes`.
 
 The shape cannot have these facts. A release can change them without a switch of the shape, so a
 tool would show those of an earlier release. For example, `Status.PAID = "paid"` is "paid" in a
@@ -82,8 +83,10 @@ class JsonType:
         names: the stored names of an enum's members, or the `ascii` of a `Literal`'s values.
         form: is None without the class.
         enum: the form of an enum whose JSON is the value of a member, and not its name.
+        values: the plain data of the members of `enum`, by their values.
         is_array: the class is a named tuple, whose JSON is an array.
         is_root: the class is a root model, whose JSON is that of its only field.
+        wires: the results of `wire_of` for its plain data.
     """
 
     kind: str
@@ -94,25 +97,17 @@ class JsonType:
     names: list[str] = field(default_factory=list)
     form: Form | None = None
     enum: EnumForm | None = None
+    values: dict[object, Any] = field(default_factory=dict)
     is_array: bool = False
     is_root: bool = False
+    wires: tuple[object, ...] = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.wires = _wires_of(self.kind)
 
     @property
     def is_fixed_tuple(self) -> bool:
         return self.kind.startswith("tuple of ")
-
-    @property
-    def wires(self) -> tuple[object, ...]:
-        """The results of `wire_of` for its plain data."""
-        if form := SCALAR_FORMS.get(self.kind):
-            return form.wires
-        if self.kind == "class" or self.kind in MAPS:
-            return (dict,)
-        if self.kind in ARRAYS or self.is_fixed_tuple:
-            return (list,)
-        if self.kind in ("enum", "flag"):
-            return (Extension.MEMBER,)
-        return (Extension.SECRET if self.kind in SECRETS else Extension.TEXT,)
 
     def member_for(self, plain: Any) -> tuple[str, Any] | None:
         """Return the key in `members` that `plain` selects, and the data without its tag."""
@@ -123,6 +118,18 @@ class JsonType:
         untagged = [n for n, m in self.members.items() if n[:1] == ":" and wire in m.wires]
         # An `int` is valid for `Decimal`, but belongs to `float` if the union has both.
         return (max(untagged), plain) if untagged else None
+
+
+def _wires_of(kind: str) -> tuple[object, ...]:
+    if form := SCALAR_FORMS.get(kind):
+        return form.wires
+    if kind == "class" or kind in MAPS:
+        return (dict,)
+    if kind in ARRAYS or kind.startswith("tuple of "):
+        return (list,)
+    if kind in ("enum", "flag"):
+        return (Extension.MEMBER,)
+    return (Extension.SECRET if kind in SECRETS else Extension.TEXT,)
 
 
 def _any_type() -> JsonType:
@@ -158,6 +165,7 @@ def type_of_form(root: Form) -> JsonType:
             _add_class(json_type, form)
         elif isinstance(form, EnumForm) and all(map(_has_json_value, _members_of(form))):
             json_type.enum = form
+            json_type.values = {member.value: form.write(member, 0) for member in form.members()}
     return types[0]
 
 
@@ -197,7 +205,7 @@ def _add_class(json_type: JsonType, form: FieldsForm) -> None:
     for attribute in form.attributes:
         if attribute.name != EXTRA:
             each = stored[attribute.stored_name]
-            each.is_required = attribute.factory is None and not attribute.is_optional
+            each.is_required = form.needs_from_json(attribute)
             json_type.fields[attribute.name] = each
     json_type.is_array = isinstance(form, NamedTupleForm)
     json_type.is_root = getattr(form.owner, "__pydantic_root_model__", False)
@@ -248,4 +256,4 @@ def choices_of(json_type: JsonType) -> list[str]:
     """Return the texts of the values that an enum or a `Literal` allows."""
     if json_type.enum is None:
         return json_type.names
-    return [repr(member.value) for member in json_type.enum.members()]
+    return [*map(repr, json_type.values)]

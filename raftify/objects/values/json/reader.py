@@ -14,8 +14,7 @@ Invariants:
 
 - Each member of a union reads each value at most once. Otherwise the time for a recursive union
   would be exponential in the depth.
-- No set or dict is built with numbers as keys that the JSON has chosen, because a caller can choose
-  numbers with equal hashes.
+- No set or dict is built with numbers from the JSON as keys (`identity.py`).
 - An error has the path, and never a value or the key of a dict.
 """
 
@@ -24,31 +23,36 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, Final
 
 from msgspec.msgpack import Ext
 
-from raftify.objects.values.forms.basic import ANY, Mismatch, deeper, pack, wire_of
+from raftify.objects.values.forms.basic import ANY, Mismatch, deeper, pack
 from raftify.objects.values.forms.budget import OverBudget
 from raftify.objects.values.forms.classes import (
-    ABSENT,
     EXTRA,
     IGNORABLE,
     MISSING,
     UNSET,
-    ModelForm,
+    FieldsForm,
     TypedDictForm,
     listed,
 )
 from raftify.objects.values.forms.scalars import Extension, pack_large_int
-from raftify.objects.values.json.model import ANY_TYPE, ARRAYS, EXTRA_TYPE, MAPS, JsonType
+from raftify.objects.values.json.identity import identity_of
+from raftify.objects.values.json.model import (
+    ANY_TYPE,
+    ARRAYS,
+    EXTRA_TYPE,
+    MAPS,
+    SCALAR_FORMS,
+    JsonType,
+)
 from raftify.objects.values.json.scalars import read_scalar
 from raftify.objects.values.json.text import MARK, Invalid, Json, parse_json, refuse, split_mark
 
 _PAIRS: Final = Ext(Extension.PAIRS.value, b"")
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 #: The member of `Any` for each class of JSON values.
 _ANY_MEMBERS: Final[dict[type, str]] = {
     type(None): ":None",
@@ -64,7 +68,13 @@ _ANY_MARKS: Final = {"float": ":float", "pairs": ":dict", "": ":dict"}
 #: A member of a union that refuses a value costs as many steps as this, because errors are slow.
 _FAILURE_STEPS: Final = 3
 #: The steps for a time with the name of a zone, whose rules may have to be read from the disk.
-_ZONE_STEPS: Final = 50
+_ZONE_STEPS: Final = 150
+#: The further steps for a flag, a path or a URL, whose classes are slow.
+_CLASS_STEPS: Final = 8
+#: The further steps for parsing a key, and for comparing a key or an item of a set.
+_KEY_STEPS: Final = 5
+#: Comparing this many bytes of a key or of an item is one more step.
+_BYTES_PER_STEP: Final = 4
 
 
 class Ambiguous(Mismatch):
@@ -108,6 +118,9 @@ class JsonReader:
     def read(self, json_type: JsonType, value: Json, depth: int = 0) -> Any:
         """Return the plain data for `value`, or raise Mismatch."""
         self._spend(1)
+        # Optimized: the most frequent number is its own plain data.
+        if type(value) is int and json_type.kind == "int" and not json_type.names:
+            return ANY.write(value, 0) if value.bit_length() > 63 else value
         if type(value) is Unchanged:
             if value.type is json_type:
                 return value.plain
@@ -118,7 +131,7 @@ class JsonReader:
         kind = json_type.kind
         if kind in ("union", "Any"):
             name, plain = self.read_member(json_type, value, depth)
-            return plain if name[0] == ":" else [Ext(Extension.TAG.value, name.encode()), plain]
+            return plain if name[:1] == ":" else [Ext(Extension.TAG.value, name.encode()), plain]
         if kind == "class":
             return self._read_class(json_type, value, deeper(depth))
         if kind in MAPS:
@@ -127,6 +140,8 @@ class JsonReader:
             return self._read_array(json_type, value, deeper(depth))
         if kind in ("datetime", "time") and (type(value) is not str or value.endswith("]")):
             self._spend(_ZONE_STEPS)
+        elif kind not in SCALAR_FORMS and kind != "enum":
+            self._spend(_CLASS_STEPS)
         return read_scalar(json_type, value)
 
     def _spend(self, steps: int) -> None:
@@ -151,11 +166,11 @@ class JsonReader:
         if len(names) == 1:
             return names[0], self.read(union.members[names[0]], value, depth)
         fitting = self.fitting(union, names, value, depth)
-        name = preferred(union, fitting)
-        if name is None:
+        chosen = preferred(union, fitting)
+        if chosen is None:
             example = f'{{"{MARK}": "as {min(fitting).lstrip(":")}", "value": ...}}'
             raise Ambiguous(f"the value fits several of {_labels(fitting)}: write {example}")
-        return name, fitting[name]
+        return chosen, fitting[chosen]
 
     def fitting(
         self, union: JsonType, names: Iterable[str], value: Json, depth: int
@@ -212,7 +227,7 @@ class JsonReader:
         except Mismatch as error:
             raise error.inside(f"[{len(items)}]") from None
         if json_type.kind in ("set", "frozenset"):
-            self._check_distinct(items, "a set has this item twice: remove one", "[{}]")
+            self._check_distinct(parts[0], items, are_keys=False)
             items.sort(key=pack)
         if has_maxlen:
             is_number = maxlen.isascii() and maxlen.isdigit() and len(maxlen) < 20
@@ -243,7 +258,7 @@ class JsonReader:
         except Mismatch as error:
             raise error.inside(f"[entry {len(values)}]") from None
         if word or key_type.kind != "str":
-            self._check_distinct(keys, "an earlier key is equal: remove one", "[entry {}]")
+            self._check_distinct(key_type, keys, are_keys=True)
         if all(type(key) is str for key in keys):
             return dict(zip(keys, values, strict=True))
         return [_PAIRS, *(each for pair in zip(keys, values, strict=True) for each in pair)]
@@ -253,6 +268,7 @@ class JsonReader:
         values = [text]
         is_literal = text in ("true", "false") or text[:1] in tuple("-0123456789")
         if is_literal and key_type.kind not in ("str", "Any", "Decimal") and text == text.strip():
+            self._spend(_KEY_STEPS)
             with suppress(Mismatch):
                 values.append(parse_json(text))
         found = []
@@ -271,31 +287,18 @@ class JsonReader:
             raise problem
         return found[0]
 
-    def _check_distinct(self, items: list[Any], problem: str, step: str) -> None:
+    def _check_distinct(self, item_type: JsonType, items: list[Any], *, are_keys: bool) -> None:
+        # Each enclosing set visits the parts of an item again.
+        others = [item for item in items if type(item) not in (str, bytes, int)]
+        self._spend(_KEY_STEPS * len(others) + len(pack(others)) // _BYTES_PER_STEP)
         seen = set()
         for position, item in enumerate(items):
-            identity = self._identity(item)
+            identity = identity_of(item_type, item)
+            if identity in seen and are_keys:
+                raise Mismatch("an earlier key is equal: remove one").inside(f"[entry {position}]")
             if identity in seen:
-                raise Mismatch(problem).inside(step.format(position))
+                raise Mismatch("a set has this item twice: remove one").inside(f"[{position}]")
             seen.add(identity)
-
-    def _identity(self, plain: Any) -> bytes:
-        """Return bytes that are equal for the plain data of equal values, such as 1 and 1.0."""
-        wire = wire_of(plain)
-        if type(plain) is list:
-            self._spend(len(plain))
-            if wire in (b"set", b"frozenset"):
-                return pack(sorted(map(self._identity, plain[1])))
-            return pack([*map(self._identity, plain)])
-        if type(plain) is dict:
-            self._spend(len(plain))
-            names = sorted(name for name in plain if type(name) is str)
-            return pack({name: self._identity(plain[name]) for name in names})
-        if wire in (bool, int, float, Extension.LARGE_INT, Extension.DECIMAL):
-            return _number_identity(ANY.read(plain, 0))
-        if wire == Extension.DATETIME and (moment := ANY.read(plain, 0)).tzinfo is not None:
-            return f"at {moment - _EPOCH}".encode()
-        return pack(plain)
 
     def _read_class(self, json_type: JsonType, value: Json, depth: int) -> dict[Any, Any]:
         fields = json_type.fields
@@ -323,11 +326,13 @@ class JsonReader:
                     f".{ascii(name[:60])[1:-1]}"
                 )
         if json_type.has_extra:
+            if MARK in extra:
+                raise Mismatch(f'the name "{MARK}" is reserved for marks')
             plain[EXTRA] = self._read_dict(EXTRA_TYPE, extra, deeper(depth))
         omitted = [name for name in fields if name not in value]
         self._check_omitted(json_type, omitted)
         if json_type.form is not None:
-            _complete_argument(json_type, plain, omitted)
+            _complete_argument(json_type, plain)
         elif type(value) is EditedObject and value.type is json_type:
             _keep_unset(value, plain)
         return plain
@@ -340,21 +345,19 @@ class JsonReader:
                 raise Mismatch("the value is missing, and has no default").inside(f".{name}")
 
 
-def _complete_argument(json_type: JsonType, plain: dict[Any, Any], omitted: list[str]) -> None:
-    """Add the defaults, and the lists of names that a caller in Python sends (`forms/classes.py`).
+def _complete_argument(json_type: JsonType, plain: dict[Any, Any]) -> None:
+    """Add the defaults of the parameters, and `IGNORABLE`, as a caller in Python does.
 
-    A default that is not constant stays missing. The leader computes it, so a repeated call has the
-    same bytes.
+    An omitted field of an object stays missing. So the leader can keep its default from replacing a
+    stored value (`state/tables/callers.py`). The leader also runs each default factory, so a
+    repeated call has the same bytes.
     """
-    fields = [json_type.fields[name] for name in omitted]
-    plain.update({each.stored_name: each.default for each in fields if each.default is not MISSING})
-    names = sorted(each.stored_name for each in fields)
-    if names and isinstance(json_type.form, TypedDictForm):
-        plain[ABSENT] = names
-    if names and isinstance(json_type.form, ModelForm):
-        plain[UNSET] = names
     with_default = [each for each in json_type.fields.values() if each.default is not MISSING]
-    same = [each.stored_name for each in with_default if plain[each.stored_name] == each.default]
+    if type(json_type.form) is FieldsForm:  # the map with all arguments
+        for each in with_default:
+            plain.setdefault(each.stored_name, each.default)
+    given = [each for each in with_default if each.stored_name in plain]
+    same = [each.stored_name for each in given if plain[each.stored_name] == each.default]
     if json_type.has_extra and not plain[EXTRA]:
         same.append(EXTRA)
     if same:
@@ -370,20 +373,11 @@ def _keep_unset(edited: EditedObject, plain: dict[Any, Any]) -> None:
     stored_names = {name if name in edited.type.fields else f"{EXTRA}.{name}" for name in unchanged}
     if unset := stored_names.intersection(listed(edited.plain, UNSET)):
         plain[UNSET] = sorted(unset)
+    extra = edited.plain.get(EXTRA)
     for name in unchanged:
-        is_extra = name in edited.plain.get(EXTRA, ())
+        is_extra = type(extra) is dict and name in extra
         if name in edited.type.fields and name not in edited.plain and not is_extra:
             del plain[name]  # it has shown the default
-
-
-def _number_identity(number: float | Decimal) -> bytes:
-    exact = Decimal.from_float(number) if isinstance(number, float) else Decimal(number)
-    if not exact:
-        return b"number 0"
-    if not exact.is_finite():
-        return f"number {exact}".encode()
-    digits = f"{exact:e}".partition("e")[0].replace(".", "").rstrip("0")
-    return f"number {digits} {exact.adjusted()}".encode()
 
 
 def _labels(names: Iterable[str]) -> str:

@@ -35,8 +35,8 @@ from zoneinfo import ZoneInfo
 
 from msgspec.msgpack import Ext
 
-from raftify.objects.values.forms.basic import EnumForm, Mismatch, wire_of
-from raftify.objects.values.forms.budget import MAX_EXPONENT
+from raftify.objects.values.forms.basic import EnumForm, Mismatch, TextEncoding, wire_of
+from raftify.objects.values.forms.budget import MAX_EXPONENT, MAX_NUMBER_BYTES
 from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.forms.zones import StoredZone, zone_named
 from raftify.objects.values.json.model import SCALAR_FORMS, SECRETS, JsonType, choices_of
@@ -50,10 +50,10 @@ LABEL_ONLY: Final = "the offset has a name"
 _TOO_MANY_DIGITS: Final = 10**MAX_DIGITS
 #: Up to this number, a program that has only floats knows each digit of a whole number.
 _MAX_EXACT_FLOAT: Final = 2**53
+_MAX_SHOWN_CHOICES: Final = 30
+_MINUTE: Final = timedelta(minutes=1)
 _DAY: Final = r"\d{4}-\d\d-\d\d"
-_CLOCK: Final = (
-    r"\d\d:\d\d(:\d\d(\.\d{1,6}(?P<rest>\d{0,30}))?)?([Zz]|[+-]\d\d:[0-5]\d(:\d\d(\.\d{6})?)?)?"
-)
+_CLOCK: Final = r"\d\d:\d\d(:\d\d(\.\d{1,6}(?P<rest>\d{0,30}))?)?([Zz]|[+-]\d\d:[0-5]\d(:\d\d)?)?"
 _DATE: Final = re.compile(_DAY, re.ASCII)
 _TIME: Final = re.compile(_CLOCK, re.ASCII)
 _DATETIME: Final = re.compile(rf"{_DAY}[Tt ]{_CLOCK}(\[(?P<zone>[^]]+)])?", re.ASCII)
@@ -87,6 +87,8 @@ def read_scalar(json_type: JsonType, value: Json) -> Any:
         return _read_secret(kind, value)
     if kind not in SCALAR_FORMS:
         return _read_text_class(json_type, value)
+    if json_type.form is not None and json_type.form.encoding is not None:
+        return _read_encoded(kind, json_type.form.encoding, value)
     scalar = _read_marked(kind, value) if isinstance(value, dict) else _READERS[kind](value)
     is_huge = type(scalar) is int and abs(scalar) >= _TOO_MANY_DIGITS
     if json_type.names and (is_huge or ascii(scalar) not in json_type.names):
@@ -99,6 +101,8 @@ def write_scalar(json_type: JsonType, plain: Any) -> Written:
     kind = json_type.kind
     if kind in SECRETS:
         return Written(HIDDEN, "JSON hides a secret: return `get_secret_value()`")
+    if json_type.form is not None and (encoding := json_type.form.encoding) is not None:
+        return Written(encoding.encode(plain.encode() if kind == "str" else plain).decode())
     if form := SCALAR_FORMS.get(kind):
         return _write_value(kind, form.read(plain, 0), plain)
     if json_type.enum is not None:
@@ -161,6 +165,9 @@ def _write_time(kind: str, value: datetime | time, data: bytes) -> Written:
         # The text is exact only if this system has the rules that gave the stored offset.
         is_exact = kind == "datetime" and isinstance(zone, ZoneInfo)
         return Written(text if is_exact else marked(stored, text), problem)
+    if (value.utcoffset() or _MINUTE) % _MINUTE:
+        problem = "the offset of a time in JSON has only whole minutes: call `astimezone(UTC)`"
+        return Written(marked(stored, text), problem)
     if zone is None and value.fold:
         problem = "JSON has no `fold`: give the time a zone, and call `astimezone(UTC)`"
         return Written(marked(stored, text), problem)
@@ -190,8 +197,10 @@ def _read_marked(kind: str, value: Json) -> object:
         return _READERS[kind](value)  # it raises the error for an object
     with suppress(ValueError):
         if type(text) is str and word == "hex" and kind in ("bytes", "bytearray"):
-            return SCALAR_FORMS[kind].types[0].fromhex(text)
+            return bytes.fromhex(text) if kind == "bytes" else bytearray.fromhex(text)
         if type(text) is str and word == "hex" and kind in ("int", "float", "Decimal"):
+            if len(text) > 2 * MAX_NUMBER_BYTES:
+                raise Mismatch(f"a number can have at most {MAX_NUMBER_BYTES:,} bytes")
             return int(text, 16)
         if word == kind == "float" and text in ("nan", "inf", "-inf"):
             return float(text)
@@ -257,9 +266,11 @@ def _read_float(value: Json) -> float:
 
 def _read_decimal(value: Json) -> Decimal:
     if type(value) in (int, float, Decimal):
-        number = Decimal(str(value))
+        number = Decimal(repr(value) if type(value) is float else value)
     else:
         number = Decimal(_match(_DECIMAL, value, 'a decimal number such as "12.50"')[0])
+    if len(str(number)) > MAX_NUMBER_BYTES:
+        raise Mismatch(f"a Decimal can have at most {MAX_NUMBER_BYTES:,} characters")
     if abs(number.adjusted()) > MAX_EXPONENT:
         raise Mismatch(f"the exponent of a Decimal can be at most {MAX_EXPONENT:,}")
     return number
@@ -334,13 +345,15 @@ _READERS: Final[dict[str, Callable[[Json], object]]] = {
 
 
 def _expected_choices(json_type: JsonType) -> str:
+    if len(json_type.names) > _MAX_SHOWN_CHOICES:
+        return f"expected one of the {len(json_type.names)} values that the hint allows"
     return f"expected one of {', '.join(choices_of(json_type)):.300}"
 
 
 def _read_member(json_type: JsonType, value: Json) -> Any:
     """Return the plain data of a member of an enum, or of a combination of flags."""
     if json_type.enum is not None:
-        plain = _member_with_value(json_type.enum, value, is_flag=json_type.kind == "flag")
+        plain = _member_with_value(json_type, json_type.enum, value)
         if plain is not None:
             return plain
     elif type(value) is str:
@@ -351,7 +364,7 @@ def _read_member(json_type: JsonType, value: Json) -> Any:
     raise Mismatch(_expected_choices(json_type) + sums)
 
 
-def _member_with_value(form: EnumForm, value: Json, *, is_flag: bool) -> Any:
+def _member_with_value(json_type: JsonType, form: EnumForm, value: Json) -> Any:
     """Return the plain data of the member with `value`, or None.
 
     The class of the enum is not called with `value`, because its `_missing_` could choose any
@@ -359,17 +372,28 @@ def _member_with_value(form: EnumForm, value: Json, *, is_flag: bool) -> Any:
     """
     if type(value) is Decimal:
         value = _read_float(value)
-    members: list[Any] = form.members()
-    for member in members:
-        if member.value == value and (type(member.value) is bool) == (type(value) is bool):
-            return form.write(member, 0)
-    if not is_flag or type(value) is not int:
+    if type(value) in (str, int, float, bool) and (plain := json_type.values.get(value)):
+        # Python regards True as equal to 1.
+        is_bool = type(form.read(plain, 0).value) is bool
+        return plain if is_bool == (type(value) is bool) else None
+    if json_type.kind != "flag" or type(value) is not int:
         return None
     combined = form.types[0](0)
-    for member in members:
+    for member in form.members():
         if member.value & value == member.value:
             combined |= member
     return form.write(combined, 0) if combined.value == value else None
+
+
+def _read_encoded(kind: str, encoding: TextEncoding, value: Json) -> str | bytes:
+    """Return the value of a type such as `Base64Bytes`."""
+    text = read_text(value).encode()
+    with suppress(ValueError):
+        data = encoding.decode(text)
+        # A decoder of base64 skips the characters that it does not know.
+        if encoding.encode(data).rstrip(b"=") == text.rstrip(b"="):
+            return data.decode() if kind == "str" else data
+    raise Mismatch(f"expected a string in {encoding.name}")
 
 
 def _read_secret(kind: str, value: Json) -> Any:

@@ -119,7 +119,10 @@ _NOT_FINITE: Final = Invalid("JSON has no NaN and no Infinity: use null for a mi
 
 
 def _integer(text: str) -> Json:
-    return int(text) if len(text.lstrip("-")) <= MAX_DIGITS else _TOO_LONG
+    try:
+        return int(text) if len(text.lstrip("-")) <= MAX_DIGITS else _TOO_LONG
+    except ValueError:  # the program has lowered the limit of Python
+        return _TOO_LONG
 
 
 def _fraction(text: str) -> Json:

@@ -66,7 +66,8 @@ class JsonWriter:
     def write(self, json_type: JsonType, plain: Any, depth: int = 0) -> Json:
         """Return the JSON for `plain`. Raise Mismatch or OverBudget for invalid data."""
         kind = json_type.kind
-        if type(plain) is _NATIVE.get(kind):
+        is_encoded = json_type.form is not None and json_type.form.encoding is not None
+        if type(plain) is _NATIVE.get(kind) and not is_encoded:
             return plain
         if kind in ("union", "Any"):
             return self._write_union(json_type, plain, depth)
@@ -211,7 +212,8 @@ class JsonWriter:
                 if type(name) is str and name not in shown and name != EXTRA:
                     shown[name] = self._write_unknown(item, depth)
         extra = plain.get(EXTRA, {})
-        if type(extra) is dict and all(type(name) is str and name not in plain for name in extra):
+        has_names = type(extra) is dict and all(type(name) is str for name in extra)
+        if has_names and extra.keys().isdisjoint([*plain, MARK]):
             # An extra value that was stored before its field existed replaces the default.
             for name, item in extra.items():
                 shown[name] = self.write(ANY_TYPE, item, deeper(depth))
