@@ -27,7 +27,7 @@ import math
 import re
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 from uuid import UUID
@@ -153,8 +153,12 @@ def _write_bytes(data: bytes) -> Written:
 
 def _write_time(kind: str, value: datetime | time, data: bytes) -> Written:
     """Return the JSON of a time whose extension has the bytes `data`."""
-    text = re.sub(r"\+00:00$", "Z", value.isoformat())
+    text = value.isoformat()
     zone = value.tzinfo
+    if text.endswith("+00:00"):
+        text = text.removesuffix("+00:00") + "Z"
+    if zone is UTC:
+        return Written(text)
     stored = f"stored {data.hex()}"
     if isinstance(zone, ZoneInfo | StoredZone) and zone.key != "UTC":
         problem = (

@@ -40,7 +40,7 @@ from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.json.model import ANY_TYPE, ARRAYS, MAPS, JsonType
 from raftify.objects.values.json.reader import Ambiguous, JsonReader, preferred
 from raftify.objects.values.json.scalars import LABEL_ONLY, scalar_of, write_scalar
-from raftify.objects.values.json.text import MARK, Json, dump_json, marked
+from raftify.objects.values.json.text import MARK, Json, dump_json, marked, split_mark
 
 #: The kinds whose plain data of this class is its own JSON.
 _NATIVE: Final[dict[str, type]] = {"str": str, "int": int, "bool": bool, "None": type(None)}
@@ -258,7 +258,9 @@ def write_untyped(plain: Any, depth: int = 0) -> Json:
     if wire is list:
         items = [item for item in plain if wire_of(item) != Extension.MAXLEN]
         return [write_untyped(item, deeper(depth)) for item in items]
-    return write_scalar(scalar_of(plain), plain).json
+    value = write_scalar(scalar_of(plain), plain).json
+    # The bytes of a time serve only to write it back.
+    return split_mark(value)[2] if wire in (Extension.TIME, Extension.DATETIME) else value
 
 
 def _is_list_of_fields(plain: Any, key: Any, item: Any) -> bool:
