@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import warnings
+from contextlib import suppress
 from typing import Any
 
 import pydantic
@@ -80,15 +81,19 @@ def test_a_result_has_the_json_of_pydantic(hint: Hint, data: st.DataObject) -> N
         if not hint.has_validators:
             raise
         return
-    if hint.has_validators:  # pydantic converts some values, such as 1 to 1.0
-        returned = value
-    assert _sorted(json.loads(converter.show_result(returned))) == _sorted(json.loads(text))
+    if not hint.has_validators:  # they convert some values, such as 1 to 1.0
+        assert _sorted(json.loads(converter.show_result(returned))) == _sorted(json.loads(text))
     with warnings.catch_warnings(action="error"):
         try:
-            expected = pydantic.TypeAdapter(hint.type).dump_json(value)
+            adapter = pydantic.TypeAdapter(hint.type)
+            expected = adapter.dump_json(value)
         except (pydantic.PydanticUserError, ValueError):  # it has no schema for `bytearray`
             return
     assert _sorted(json.loads(text)) == _sorted(json.loads(expected))
+    # pydantic selects the member of a union by other rules, and cannot read each of its own texts.
+    if "Union" not in hint.text and "NaN" not in text:
+        with suppress(pydantic.ValidationError):
+            assert returned == adapter.validate_json(text)
 
 
 def _sorted(value: Any) -> Any:

@@ -41,6 +41,7 @@ from raftify.objects.values.forms.basic import (
 )
 from raftify.objects.values.forms.classes import EXTRA, MISSING, FieldsForm, NamedTupleForm
 from raftify.objects.values.forms.scalars import Extension
+from raftify.objects.values.plain import is_fixed_tuple
 
 #: The kinds of containers with any number of items. A union prefers the first one.
 ARRAYS: Final = ("list", "tuple", "set", "frozenset", "deque")
@@ -84,6 +85,7 @@ class JsonType:
         form: is None without the class.
         enum: the form of an enum whose JSON is the value of a member, and not its name.
         values: the plain data of the members of `enum`, by their values.
+        is_fixed_tuple: it has one part for each item.
         is_array: the class is a named tuple, whose JSON is an array.
         is_root: the class is a root model, whose JSON is that of its only field.
         wires: the results of `wire_of` for its plain data.
@@ -98,16 +100,13 @@ class JsonType:
     form: Form | None = None
     enum: EnumForm | None = None
     values: dict[object, Any] = field(default_factory=dict)
+    is_fixed_tuple: bool = False
     is_array: bool = False
     is_root: bool = False
     wires: tuple[object, ...] = field(init=False)
 
     def __post_init__(self) -> None:
-        self.wires = _wires_of(self.kind)
-
-    @property
-    def is_fixed_tuple(self) -> bool:
-        return self.kind.startswith("tuple of ")
+        self.wires = (list,) if self.is_fixed_tuple else _wires_of(self.kind)
 
     def member_for(self, plain: Any) -> tuple[str, Any] | None:
         """Return the key in `members` that `plain` selects, and the data without its tag."""
@@ -125,7 +124,7 @@ def _wires_of(kind: str) -> tuple[object, ...]:
         return form.wires
     if kind == "class" or kind in MAPS:
         return (dict,)
-    if kind in ARRAYS or kind.startswith("tuple of "):
+    if kind in ARRAYS:
         return (list,)
     if kind in ("enum", "flag"):
         return (Extension.MEMBER,)
@@ -170,7 +169,10 @@ def type_of_form(root: Form) -> JsonType:
 
 
 def _types_of(layouts: list[TypeLayout]) -> list[JsonType]:
-    types = [ANY_TYPE if each.kind == "Any" else JsonType(each.kind) for each in layouts]
+    types = [
+        ANY_TYPE if each.kind == "Any" else JsonType(each.kind, is_fixed_tuple=is_fixed_tuple(each))
+        for each in layouts
+    ]
     for json_type, layout in zip(types, layouts, strict=True):
         if json_type is not ANY_TYPE:
             json_type.names = layout.names
