@@ -9,6 +9,9 @@ error of the start reaches the caller. A later failure, also one during the stop
 not reach the caller. With `exit_on_failure`, the process then ends at once with status 1, without
 cleanup. Otherwise the lifespan and the server continue, but the node is not started again.
 
+A web server can run the application in several workers, but only one process can open the directory
+of a node. `in_several_workers` adds the remedy to the error of the others.
+
 `handle_signal` replaces the handler of a signal, for programs that own their process. During a
 `with` statement, `on_stop_signal` adds a callback to the existing handlers of SIGINT and SIGTERM,
 which belong to the web server. It has no effect outside of the main thread, or for a signal without
@@ -27,6 +30,8 @@ from contextlib import AbstractAsyncContextManager, asynccontextmanager, context
 from threading import current_thread, main_thread
 from types import FrameType
 from typing import NoReturn
+
+from raftify.errors import StorageLocked
 
 
 @asynccontextmanager
@@ -61,6 +66,22 @@ async def run_in_background(
     finally:
         task.cancel()
         await asyncio.wait([task])
+
+
+def in_several_workers(error: StorageLocked, *, server: str, client: str) -> StorageLocked:
+    """Return `error` with advice for a program that starts its node in each of its workers.
+
+    A process cannot know whether it is such a worker, so the message has both remedies.
+
+    Args:
+        server: the command that runs the node in a separate process.
+        client: the call with which a worker uses that node.
+    """
+    return StorageLocked(
+        f"{error}. But do neither if both processes are workers of a web server or of a task "
+        f"queue. Workers cannot share a node: run it separately with `{server}`, and use "
+        f"`{client}` in each worker"
+    )
 
 
 def _exit_process() -> NoReturn:

@@ -28,12 +28,13 @@ from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
+from raftify.concurrency.lifespan import in_several_workers
 from raftify.coordination.settings import SettingsService
 from raftify.coordination.store.callers import MemberCaller
 from raftify.coordination.store.key_values import KeyValueStore
 from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.watches import WatchHub
-from raftify.errors import LocalApplyPending, NodeStopped, OutcomeUnknown, Rejected
+from raftify.errors import LocalApplyPending, NodeStopped, OutcomeUnknown, Rejected, StorageLocked
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
@@ -73,8 +74,12 @@ class EmbeddedMember:
             try:
                 opening = Raft.open(CoordinationMachine(), **self._options)
                 self._raft = await stack.enter_async_context(opening)
-            except BaseException:
+            except BaseException as error:
                 self.monitor.has_failed_to_start = True
+                if isinstance(error, StorageLocked):
+                    raise in_several_workers(
+                        error, server="raftify-cli serve", client="connect(cluster)"
+                    ) from None
                 raise
             self.monitor.follow(self._raft.monitor)
             yield MemberCaller(self._raft)

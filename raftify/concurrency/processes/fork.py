@@ -19,8 +19,9 @@ from weakref import WeakKeyDictionary
 #: The second half of the message of such an error: the cause and the remedy.
 FORK_HINT: Final = (
     "this process was forked from the one that uses it, and has none of its threads. Start child "
-    "processes with the method `spawn` of multiprocessing; in a server that forks its workers, "
-    "start nodes after the fork, and make calls before it only in the `with` block of a separate "
+    "processes with the method `spawn` of multiprocessing. In a server that forks its workers, "
+    "run the node separately, for example with `raftify-cli serve`, and use a client such as "
+    "`Client` in the workers. Make calls before the fork only in the `with` block of a separate "
     "client"
 )
 

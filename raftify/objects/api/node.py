@@ -24,9 +24,9 @@ from functools import partial
 from types import TracebackType
 from typing import Literal, Self
 
-from raftify.concurrency.lifespan import on_stop_signal, run_in_background
+from raftify.concurrency.lifespan import in_several_workers, on_stop_signal, run_in_background
 from raftify.concurrency.tasks import run_shielded
-from raftify.errors import ConfigError
+from raftify.errors import ConfigError, StorageLocked
 from raftify.errors.arguments import check_bool, user_path
 from raftify.errors.text import line_logger
 from raftify.objects.api.caller import S
@@ -200,6 +200,15 @@ class Node(Member[S]):
                         yield
                     finally:
                         await self._end_locks()
+        except StorageLocked as error:
+            if service is not None:  # the code in the `with` block has raised it
+                raise
+            kind = self._definition.kind
+            raise in_several_workers(
+                error,
+                server=f"raftify-cli serve MODULE:{kind.__name__}",
+                client=f"Client({kind.__name__}, cluster=...)",
+            ) from None
         finally:
             if service is not None:
                 await run_shielded(service.wait_until_closed())
