@@ -15,7 +15,6 @@ import os
 import re
 import textwrap
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
@@ -43,13 +42,6 @@ Commands: TypeAlias = "argparse._SubParsersAction[argparse.ArgumentParser]"
 #: A function that runs a command, with its arguments and the decoders of the embedding program.
 #: It can return an exit code.
 Run: TypeAlias = Callable[[argparse.Namespace, Decoders], int | None]
-#: The first bytes of a compressed file, by the program that unpacks it.
-_COMPRESSORS: Final = {
-    "gzip": b"\x1f\x8b",
-    "zstd": b"\x28\xb5\x2f\xfd",
-    "xz": b"\xfd7zXZ\x00",
-    "bzip2": b"BZh",
-}
 
 
 def add_group(commands: Commands, name: str, purpose: str) -> Commands:
@@ -334,25 +326,3 @@ def positive_seconds(text: str) -> float:
     if not 0 < seconds < float("inf"):
         raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds above 0")
     return seconds
-
-
-def check_backup_argument(path: Path) -> None:
-    """Raise ConfigError for `-` and for a compressed file, which must not be reported as damaged.
-
-    `read_backup` reports all other faults of the file.
-    """
-    if path == Path("-") and not path.exists():
-        raise ConfigError(
-            "this command needs a file: save standard input to one, and pass its name"
-        )
-    start = b""
-    with suppress(OSError):
-        if path.is_file():  # opening a pipe would wait for its writer
-            with path.open("rb") as file:
-                start = file.read(max(map(len, _COMPRESSORS.values())))
-    for program, magic in _COMPRESSORS.items():
-        if start.startswith(magic):
-            raise ConfigError(
-                f"{path} is compressed with {program}: unpack it first with `{program} -d`, and "
-                "pass the result"
-            )

@@ -48,7 +48,6 @@ from raftify.cli.options import (
     Commands,
     add_address,
     add_command,
-    check_backup_argument,
     open_poller,
 )
 from raftify.cli.output import ProgressReport, print_result, print_warning
@@ -56,7 +55,12 @@ from raftify.cli.repair.directory import LoggedMember, LogSummary, terms_set_asi
 from raftify.errors import ConfigError, DeadlineExceeded, PeerUnreachable, RaftifyError, Rejected
 from raftify.errors.reasons import ErrorReason
 from raftify.raft.peers import Membership, fingerprint
-from raftify.raft.storage.history.backup_file import BackupHeader, VerifiedBackup, read_backup
+from raftify.raft.storage.history.backup_file import (
+    BackupHeader,
+    VerifiedBackup,
+    check_backup_argument,
+    read_backup,
+)
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.wire.report import NodeReport
 

@@ -36,13 +36,13 @@ from raftify.cli.options import (
     Commands,
     add_command,
     add_connection,
-    check_backup_argument,
     client_config,
 )
 from raftify.cli.output import format_bytes, print_json, print_problem, print_warning
 from raftify.errors import ConfigError, RaftifyError, Rejected, StorageError
 from raftify.errors.text import printable
 from raftify.raft.peers import Address, label_of, split_addresses, with_port
+from raftify.raft.storage.history.backup_file import check_backup_argument
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.wire.report import NodeReport
 

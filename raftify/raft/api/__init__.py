@@ -7,5 +7,6 @@ join_leave.py      `join_cluster` and `leave`
 leader_tasks.py    `on_leader_change`
 service_calls.py   `serve`, `request` and `Leadership`
 monitor.py         the health and the report, for other threads
+replay.py          builds the state of a backup, without a node
 wait.py            `wait` and `watch`
 """

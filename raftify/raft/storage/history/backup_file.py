@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from hashlib import sha256
 from pathlib import Path
@@ -35,6 +36,7 @@ from typing import BinaryIO, Final, NamedTuple
 
 from raftify.core.types import Entry
 from raftify.errors import (
+    ConfigError,
     MalformedMessage,
     StorageCorrupted,
     StorageError,
@@ -51,6 +53,13 @@ _READ_BYTES: Final = 1 << 20
 #: Limit for the indexes and node ids in a backup. They have 64 bits, and the restored cluster must
 #: be able to continue with higher numbers.
 _MAX_NUMBER: Final = (1 << 63) - 1
+#: The first bytes of a compressed file, by the program that unpacks it.
+_COMPRESSORS: Final = {
+    "gzip": b"\x1f\x8b",
+    "zstd": b"\x28\xb5\x2f\xfd",
+    "xz": b"\xfd7zXZ\x00",
+    "bzip2": b"BZh",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +163,28 @@ def find_complete_header(path: Path) -> BackupHeader | None:
             size = int.from_bytes(file.read(_FRAME.size // 2), "little")
             position += _FRAME.size + size
     return header if position == end else None
+
+
+def check_backup_argument(path: Path) -> None:
+    """Raise ConfigError for `-` and for a compressed file, which must not be reported as damaged.
+
+    `read_backup` reports all other faults of the file.
+    """
+    if path == Path("-") and not path.exists():
+        raise ConfigError(
+            "this command needs a file: save standard input to one, and pass its name"
+        )
+    start = b""
+    with suppress(OSError):
+        if path.is_file():  # opening a pipe would wait for its writer
+            with path.open("rb") as file:
+                start = file.read(max(map(len, _COMPRESSORS.values())))
+    for program, magic in _COMPRESSORS.items():
+        if start.startswith(magic):
+            raise ConfigError(
+                f"{path} is compressed with {program}: unpack it first with `{program} -d`, and "
+                "pass the result"
+            )
 
 
 def read_backup(
