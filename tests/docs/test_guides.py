@@ -33,6 +33,7 @@ TESTED_ELSEWHERE = {
     "security.md",
     "linearizability.md",
     "chaos.md",
+    "backup.md",
     "blocking.md",
     "bugs.md",  # Sentry and OpenTelemetry would change the process of the tests
     "storage.md",

@@ -25,8 +25,8 @@ INDEPENDENT = {
 DEFINITIONS = {
     "security.md": "Store, ME, CLUSTER = HashStore, 'a:1', ['a:1']\n",
 } | dict.fromkeys(COORDINATION_PAGES, "import raftify\ncluster: raftify.Cluster\n")
-#: Pages with incomplete code, for developers of raftify.
-NOT_CHECKED = {"storage.md"}
+#: Pages with incomplete code: for developers of raftify, or with a class that they do not show.
+NOT_CHECKED = {"storage.md", "backup.md"}
 #: Users do not have the checkout's settings. `make lint` checks raftify itself. The skipped
 #: packages take a third of the time, and the documented code uses none of their types.
 SETTINGS = """

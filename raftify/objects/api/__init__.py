@@ -7,5 +7,7 @@ json_calls.py sends a call with JSON, without the class
 json_rpc.py   the gRPC service for clients in other languages
 locks.py      `HeldLock`: waits for a lock of the class, renews it, and fences its calls
 upgrading.py  repeats a call while the cluster converts its data
+backup.py     `open_backup`: a backup as a read-only instance of the class
+rebuild.py    a temporary copy of the records in a backup
 member.py     connects the other folders of this layer to a running `Raft`
 """

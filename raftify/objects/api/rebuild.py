@@ -10,12 +10,39 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import BinaryIO
 
 from msgspec import DecodeError
 
 from raftify.errors import ConfigError
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.replay import ReplayProgress, replay
+
+
+class _Copy(Replica):
+    """A `Replica` whose error for the data of another program has no advice for a node."""
+
+    def __init__(self, directory: Path, source: Path) -> None:
+        super().__init__(directory)
+        self._source = source
+
+    def read_snapshot(self, file: BinaryIO) -> None:
+        try:
+            super().read_snapshot(file)
+        except ConfigError:
+            raise self._other_program() from None
+
+    def apply(self, data: bytes) -> bytes:
+        try:
+            return super().apply(data)
+        except (ConfigError, DecodeError):
+            raise self._other_program() from None
+
+    def _other_program(self) -> ConfigError:
+        return ConfigError(
+            f"{self._source} has the data of a state machine or of the coordination service, not "
+            "that of a State class: check the path"
+        )
 
 
 @contextmanager
@@ -27,15 +54,10 @@ def temporary_replica(path: Path, until: int | None, progress: ReplayProgress) -
         StorageError: `path` cannot be read, or the temporary directory is full.
     """
     with TemporaryDirectory(prefix="raftify-") as directory:
-        replica = Replica(Path(directory))
+        replica = _Copy(Path(directory), path)
         try:
             replica.reset()
-            try:
-                replay(path, replica, until, progress)
-            except DecodeError:
-                raise ConfigError(
-                    f"entry {replica.entry_index} is not one of a State class"
-                ) from None
+            replay(path, replica, until, progress)
             yield replica
         finally:
             replica.close(None)
