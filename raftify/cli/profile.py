@@ -172,13 +172,15 @@ class ProfileParser(argparse.ArgumentParser):
 
         `args` starts at the first positional argument. That argument is ADDR if it looks like an
         address, or if the command has no other positional argument. A word such as "b" is ADDR if
-        another positional argument follows, other than the JSON of `call`. A number, `ID=HOST:PORT`
-        and a path for the next parameter are not ADDR.
+        another positional argument follows, other than the JSON of `call`. A number,
+        `ID=HOST:PORT`, `MODULE:NAME` and a path for the next parameter are not ADDR.
         """
         # The positional arguments of the command after ADDR.
         others = self._get_positional_actions()[1:]
         if not args or not others or _ADDRESSES.fullmatch(args[0]):
             return bool(args)
+        if ":" in args[0] and str(others[0].metavar).startswith("MODULE:"):
+            return False
         following = args[1:][self._first_positional(args[1:]) :]
         is_followed = bool(following) and not _JSON_ARGUMENTS.match(following[0])
         is_path = "/" in args[0] and ":" not in args[0] and others[0].type is Path

@@ -39,6 +39,10 @@ OPERATE_PREFIX: Final = b"\xc1jobs"
 #: Begins the query or an administrator's request for a page of records, and its response. A
 #: `PageRequest` or a `RecordPage` follows.
 PAGE_PREFIX: Final = b"\xc1records"
+#: Begins the request of a worker. An encoded `WorkRequest` follows.
+WORK_PREFIX: Final = b"\xc1work"
+#: Begins the request for the stream that tells a worker about due jobs. Its effect follows.
+DUE_JOBS_PREFIX: Final = b"\xc1due"
 #: A complete query with an empty response. It waits until the member can answer queries.
 EMPTY_QUERY: Final = b"\xc1empty"
 #: Begins the query for `ChangeHistory.position`. The `WatchRequest` of a new watch can follow.

@@ -1,7 +1,7 @@
-"""The arguments of `raftify-cli jobs`.
+"""The arguments of `raftify-cli jobs` and `raftify-cli work`.
 
-`cli/objects/jobs.py` runs these commands. It is imported only when one of them runs, because it
-loads the replicated objects, which would delay the start of all other commands.
+`cli/objects/jobs.py` and `cli/objects/work.py` run these commands. They are imported only then,
+because they load the replicated objects, which would delay the start of all other commands.
 """
 
 from __future__ import annotations
@@ -10,11 +10,21 @@ import argparse
 import asyncio
 from typing import Final
 
-from raftify.cli.format import Decoders
+from raftify.cli.commands.serve import add_log_options, set_up_logs
+from raftify.cli.format import Decoders, import_callable
 from raftify.cli.options import Commands, add_address, add_command, add_group, log_index
+from raftify.errors.logs import configure_logs
 
 #: Default time limit of each request, in seconds. It leaves time for an election.
 _TIMEOUT: Final = 30.0
+#: The same for a worker, which repeats its requests.
+_WORK_TIMEOUT: Final = 10.0
+_WORK_EPILOG: Final = """\
+exit codes:
+  0  stopped by SIGTERM or Ctrl-C
+  1  the cluster rejects this client
+  2  invalid arguments or settings
+"""
 
 
 def add_jobs(commands: Commands) -> None:
@@ -46,6 +56,52 @@ def add_jobs(commands: Commands) -> None:
             parser.add_argument("--all", action="store_true", help="all dead letters")
         if function_help:
             parser.add_argument("--function", metavar="NAME", help=function_help)
+
+
+def add_work(commands: Commands) -> None:
+    work = add_command(
+        commands,
+        "work",
+        "run the jobs of effects with workers=True",
+        _work,
+        details="Start any number of these processes, on any machines. After SIGTERM or Ctrl-C, "
+        "the running jobs have the time of --grace. Then, or after a second signal, they are "
+        "interrupted and returned to their queue.",
+        has_json=False,
+    )
+    work.epilog = _WORK_EPILOG
+    add_address(work, timeout=_WORK_TIMEOUT)
+    add = work.add_argument
+    add("state", metavar="MODULE:CLASS", help="the State class of the cluster")
+    add(
+        "effects",
+        nargs="*",
+        metavar="MODULE:EFFECT",
+        help="default: all effects with workers=True that the module of the class imports",
+    )
+    add(
+        "--ttl",
+        type=float,
+        default=10.0,
+        metavar="SECONDS",
+        help="other workers get the jobs if this one is silent for so long (default: 10)",
+    )
+    add("--grace", type=float, default=30.0, metavar="SECONDS", help="default: 30")
+    add_log_options(work)
+
+
+def _work(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    from raftify.cli.objects.work import run_worker  # noqa: PLC0415 - it delays the start
+
+    level = arguments.log_level.upper()
+    as_json = arguments.log_format == "json"
+    if as_json:
+        configure_logs(level, as_json=True)  # so that errors of the next steps are JSON, too
+    # The user's modules may configure logging, so they are imported before `set_up_logs`.
+    state = import_callable(arguments.state)
+    effects = [*map(import_callable, arguments.effects)]
+    set_up_logs(arguments.setup, level, as_json=as_json)
+    run_worker(state, effects, arguments)
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:

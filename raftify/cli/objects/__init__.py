@@ -1,4 +1,4 @@
-"""The commands that show the data and change the jobs of a `State` class, without the class.
+"""The commands for the data and the jobs of a `State` class. Only `work` needs the class.
 
 These modules load the replicated objects, which takes long. So the commands import them on use.
 """

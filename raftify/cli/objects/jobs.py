@@ -81,7 +81,9 @@ async def list_jobs(arguments: argparse.Namespace) -> None:
                     print_warning(f"there are more than {count} jobs: --limit 0 shows all")
                     return
                 count += 1
-                _print_job(_described(job, first.pauses, can_run=can_run), raw=arguments.raw)
+                described = _described(job, first.pauses, can_run=can_run)
+                described["workers"] |= job.effect in first.worker_effects
+                _print_job(described, raw=arguments.raw)
     for command, period in first.periods.items():
         _print_job(_described_period(command, period, first.pauses), raw=arguments.raw)
     if not count and not first.periods and not arguments.raw:
@@ -125,8 +127,9 @@ def _described(job: JobRecord, pauses: Pauses, *, can_run: bool = True) -> dict[
     """
     # Both WAITING and DELAYED mean that the job waits. They differ only in their clock.
     state = "waiting" if job.state is JobState.DELAYED else job.state.name.lower()
-    if job.state is JobState.RUNNING and not can_run:
-        state = "started"
+    if job.state in (JobState.RUNNING, JobState.TAKEN):
+        state = "running" if can_run else "started"
+    lease = job.lease if job.state is JobState.TAKEN else None
     return {
         "name": job.name,
         "state": state,
@@ -142,6 +145,8 @@ def _described(job: JobRecord, pauses: Pauses, *, can_run: bool = True) -> dict[
         "command": job.command or None,
         "arguments": _arguments(job.call),
         "for_each": job.sweep and _described_sweep(job.sweep),
+        "workers": job.lease is not None,
+        "worker": (lease and lease.worker) or None,
     }
 
 
@@ -180,11 +185,13 @@ def _print_job(job: dict[str, Any], *, raw: bool) -> None:
         return
     print(printable(f"{job['state']:8} {shlex.quote(job['name'])}"))
     sweep = job["for_each"]
+    needs_worker = job["workers"] and job["state"] == "waiting"
     for label, value in (
         ("effect", _call(job["effect"], job["effect_arguments"])),
         ("then" if job["effect"] else "command", _call(job["command"], job["arguments"])),
         ("for_each", sweep and f"{sweep['table']} (visited: {sweep['visited']:,})"),
         ("then", sweep and _call(sweep["then"], sweep["then_arguments"])),
+        ("worker", "none has taken it yet" if needs_worker else job["worker"]),
         ("paused", _CAUSES.get(job["paused"])),
         *((label, job[label]) for label in ("every", "time", "failed", "attempts", "error")),
     ):

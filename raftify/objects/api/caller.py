@@ -17,6 +17,8 @@ The class checks and encodes the call of a method, sends it through a `Raft` or 
 During an upgrade, all three repeat their request until the timeout (`upgrading.py`). `lock` uses
 them to wait for a lock and to hold it (`locks.py`).
 
+`work` runs the jobs of some effects in this process (`worker.py`).
+
 The subclasses open and close the connection. `Member` (`member.py`) also implements the reads with
 a function, and the watches of a node.
 
@@ -54,10 +56,12 @@ from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.timeouts import name_timeout
 from raftify.objects.api.locks import HeldLock, LockBackend, StateLock
 from raftify.objects.api.upgrading import repeat_while_upgrading, run_through_upgrade
+from raftify.objects.api.worker import EffectWorker, WorkerLink
 from raftify.objects.jobs.idempotency import key_header
 from raftify.objects.prefixes import ADMINISTRATOR_PREFIX, POSITION_QUERY
 from raftify.objects.state.bases.locks import LOCK_COMMANDS, Locks
 from raftify.objects.state.definition import definition_of
+from raftify.objects.state.jobs.effects import EffectFunction
 from raftify.objects.state.state import State
 from raftify.objects.state.tables.table import K, Table, TableKey
 from raftify.objects.tracing.spans import may_trace, start_span
@@ -421,6 +425,53 @@ class StateCaller(Generic[S]):
         hides_locks = table is None and issubclass(self._definition.kind, Locks)
         changes = self._changes(self._follow(request), hides_locks=hides_locks)
         return ClusterWatch(changes, self._contact, self._confirm_watches, timeout)
+
+    async def work(
+        self,
+        effect: EffectFunction[..., Any, Any],
+        /,
+        *effects: EffectFunction[..., Any, Any],
+        ttl: float = 10,
+        grace: float = 0,
+    ) -> None:
+        """Run the jobs of effects with `workers=True` in this process, until cancelled.
+
+            await client.work(render_invoice, resize_image)
+
+        Any number of processes can do this. Each one runs up to `concurrency` jobs of each effect:
+        a plain function on a thread, and a coroutine as a task. The call continues through outages
+        and upgrades of the cluster, and logs them as warnings.
+
+        After a cancellation, the running jobs have `grace` seconds, or until a second cancellation.
+        Then they are interrupted, and other workers get them at once. That uses no attempt, unless
+        the effect has `attempts`, which limits all its calls.
+
+        Args:
+            ttl: 1 to 3600 seconds. If this process is silent for so long, its attempts fail, and
+                other workers get the jobs. Choose more than the longest call that keeps the GIL or
+                blocks the event loop. An outage of the cluster does not count.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            PermissionDenied: the client is read-only.
+            PeerRejected: the secret or the certificate is wrong, or the members run another class.
+            NodeStopped, TransportError: the node is not running, or the client is closed.
+        """
+        self._connected()
+        link = WorkerLink(self._request, self._stream, self._has_ended, self._seconds)
+        await EffectWorker(self._definition, link, (effect, *effects), ttl, grace).run()
+
+    async def _request(self, data: bytes, timeout: float) -> bytes:
+        """Send a request without a session to the leader."""
+        return await self._connected()[0].request(data, timeout=timeout)
+
+    def _stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        """Return the messages of a stream of any member. `Member` uses its own service instead."""
+        return cast("RaftServiceClient", self._connected()[0]).stream(data)
+
+    def _has_ended(self) -> bool:
+        """Return True if the client is closed, or the node has stopped."""
+        return False
 
     async def _confirm_watches(self) -> None:
         """Make a cheap linearizable read. It shows that the cluster has a leader with a quorum.

@@ -52,6 +52,7 @@ class Client(StateCaller[S]):
         super().__init__(state, config)
         self._is_administrator = check_bool("administrator", administrator)
         self._client = create_client(cluster, config=config)
+        self._is_closed = False
         self._connect(self._client, is_administrator=administrator)
 
     @property
@@ -70,7 +71,11 @@ class Client(StateCaller[S]):
 
         Pending calls fail, and the locks that are still held are lost.
         """
+        self._origin._is_closed = True
         try:
             await self._end_locks()
         finally:
             await self._client.close()
+
+    def _has_ended(self) -> bool:
+        return self._origin._is_closed

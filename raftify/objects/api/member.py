@@ -8,7 +8,8 @@
 - A query goes to `Reads`, on any member. It is a method with @query, the list of the methods, or a
   page of records for a tool. With child processes, a second `Reads` runs the methods in them. The
   query for the current revision, at which a watch starts, goes to `ChangeHistory` instead.
-- A stream is a watch, and goes to `ChangeHistory`.
+- A stream is a watch, and goes to `ChangeHistory`. The stream of an idle worker goes to `DueJobs`.
+  The requests of a worker go to the `Pipeline`, too.
 
 The prefix of the data selects the kind (`prefixes.py`). A read of the program fails with
 ShapeMismatch if this member's class cannot read the stored data. If a query fails outside of the
@@ -58,14 +59,17 @@ from raftify.errors import (
 from raftify.errors.debuggers import DebuggableTimeout
 from raftify.errors.timeouts import timed_out
 from raftify.objects.api.caller import R, S, StateCaller, as_administrator
+from raftify.objects.jobs.attempts import has_workers
 from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRunner, EffectRuns
 from raftify.objects.jobs.operation import checked_step, pause_at_start, report_jobs
 from raftify.objects.jobs.survival import SurvivalReports
+from raftify.objects.jobs.workers.due_jobs import DueJobs
 from raftify.objects.leader.clocks import MemberClocks
 from raftify.objects.leader.executor import MAX_ENTRY_BYTES
 from raftify.objects.leader.pipeline import Pipeline
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
 from raftify.objects.prefixes import (
+    DUE_JOBS_PREFIX,
     EMPTY_QUERY,
     JSON_PREFIX,
     METHODS_QUERY,
@@ -92,6 +96,11 @@ from raftify.raft.wire.report import RunningState
 #: Seconds for which the stop waits for the cancelled tasks. This is enough, because a task does not
 #: wait for its thread.
 _STOP_TIMEOUT: Final = 1.0
+
+#: The longest time between two counts of `DueJobs`, in seconds. It is shorter if a test moves the
+#: clocks, because that has no event.
+_DUE_JOBS_INTERVAL: Final = 1.0
+_TEST_DUE_JOBS_INTERVAL: Final = 0.02
 
 #: Seconds between two checks of `advise_isolation`.
 _ADVICE_INTERVAL: Final = 1.0
@@ -179,13 +188,12 @@ class MemberService:
         self.history = ChangeHistory(
             raft, definition, partial(self._shapes.check_class, ShapeMismatch)
         )
-        reporting = report_jobs(raft, definition, clocks.time_and_elapsed, self._read_records)
-        self._threads.background.add(asyncio.create_task(reporting), "count the jobs")
+        self._start_counting_jobs(environment, clocks)
         raft.serve(
             Service(
                 request=self.request,
                 start_query=self._start_query,
-                stream=self.history.stream,
+                stream=self.stream,
                 stop=self._pipeline.scheduler.stop,
             )
         )
@@ -202,6 +210,17 @@ class MemberService:
         if environment.create_query_runners is not None:
             runners = environment.create_query_runners(replica, background)
             self._child_reads = Reads(replica, runners, clocks, background)
+
+    def _start_counting_jobs(self, environment: MemberEnvironment, clocks: MemberClocks) -> None:
+        """Start the tasks that count the jobs for the status, and for the idle workers."""
+        raft = self._raft
+        now = clocks.time_and_elapsed
+        background = self._threads.background
+        reporting = report_jobs(raft, self._definition, now, self._read_records)
+        background.add(asyncio.create_task(reporting), "count the jobs")
+        interval = _DUE_JOBS_INTERVAL if environment.starts_jobs else _TEST_DUE_JOBS_INTERVAL
+        self._due_jobs = DueJobs(raft.state_machine(), now, self._read_records, interval)
+        background.add(asyncio.create_task(self._due_jobs.run()), "count the jobs for workers")
 
     def _create_effects(self, environment: MemberEnvironment) -> EffectRunner:
         replica = self._raft.state_machine()
@@ -275,6 +294,12 @@ class MemberService:
             return self._answer_relayed(data[len(RELAY_PREFIX) :], caller, deadline)
         return self._pipeline.request(data, caller)
 
+    def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        """See `Service.stream`."""
+        if data.startswith(DUE_JOBS_PREFIX):
+            return self._due_jobs.stream(data)
+        return self.history.stream(data)
+
     async def _answer_relayed(self, query: bytes, caller: Caller, deadline: float) -> bytes:
         """Answer a query that a follower has passed on; see `json_calls.py`."""
         # Unlike a query, a request reserves no memory of its client for a large response.
@@ -287,7 +312,9 @@ class MemberService:
         """Answer a `PageRequest` linearizably, and with the arguments of the jobs."""
         await self._raft.read_index()
         return await self._read_records(
-            lambda reader: answer_page_query(reader, data, is_administrator=True)
+            lambda reader: answer_page_query(
+                reader, data, is_administrator=True, has_workers=has_workers
+            )
         )
 
     def _start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
@@ -301,7 +328,7 @@ class MemberService:
             future.add_done_callback(lambda _: task.cancel())
         elif data.startswith(PAGE_PREFIX):
             self._reads.start(
-                lambda reader, *_: answer_page_query(reader, data),
+                lambda reader, *_: answer_page_query(reader, data, has_workers=has_workers),
                 _RECORDS_LABEL,
                 self._config.proposal_timeout,
                 future,
@@ -452,6 +479,14 @@ class Member(StateCaller[S]):
         if self.raft.metrics().has_ended:
             raise NodeStopped("the node has stopped")
         return service.history.follow(request)
+
+    def _stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        service = self._origin._service
+        assert service is not None
+        return service.stream(data)
+
+    def _has_ended(self) -> bool:
+        return self.raft.metrics().has_ended
 
     async def _query(self, data: bytes, timeout: float) -> bytes:
         self._own_queries.add(id(data))

@@ -10,6 +10,7 @@
     attempts.py       in the executor: when a job is repeated, or becomes a dead letter
     interventions.py  in the executor: the step that retries, drops, pauses or resumes jobs
     idempotency.py    in the executor: calls with a key
+    workers/          gives jobs to other processes, and takes them back from silent ones
     operation.py      the numbers and problems for `status`, and the request of `raftify-cli jobs`
 
 A timer is a command that runs later. An effect is a function that runs outside of a transaction,

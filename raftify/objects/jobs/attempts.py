@@ -92,6 +92,11 @@ def limits_of(effect: str) -> EffectLimits:
     return EFFECTS[effect]._limits if effect in EFFECTS else EffectLimits()
 
 
+def has_workers(effect: str) -> bool:
+    """Return True if `effect` has `workers=True` in this release."""
+    return limits_of(effect).workers
+
+
 def has_used_attempts(job: JobRecord) -> bool:
     """Return True if `job` has failed too often, or is an effect that has used its `attempts`."""
     limit = limits_of(job.effect).attempts

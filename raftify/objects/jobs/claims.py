@@ -14,6 +14,8 @@ After a step back of more than `MAX_SKEW`, the claims scan the jobs, a limited n
 Each delay that the step has prolonged loses its `time`, and waits for its end in elapsed time. A
 new `time` would be early if the step back was the error. A job for a `datetime` does not change.
 
+A claim skips the effects with `workers=True`. A worker takes their jobs (`workers/transaction.py`).
+
 A due job that this release cannot run is *held* (`releases.py`), and uses no attempt. Another
 release leads only in another term. So the claims check a held job once in each later term. If its
 function is missing, they do not read it at all.
@@ -40,7 +42,13 @@ from msgspec import Struct, msgpack, structs
 
 from raftify.concurrency.wall_clock import FIRST_SET_TIME, MAX_SKEW
 from raftify.errors.text import short_line
-from raftify.objects.jobs.attempts import MAX_UNFINISHED, Attempts, has_used_attempts, limits_of
+from raftify.objects.jobs.attempts import (
+    MAX_UNFINISHED,
+    Attempts,
+    has_used_attempts,
+    has_workers,
+    limits_of,
+)
 from raftify.objects.jobs.idempotency import expire_keys
 from raftify.objects.jobs.releases import describe_missing
 from raftify.objects.jobs.timers.backoff import end_old_backoffs
@@ -49,6 +57,7 @@ from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.state.jobs.periods import Cron, next_time, period_start
 from raftify.objects.store.jobs import (
+    JOB_BYTES,
     PERIODIC_PREFIX,
     DelayClock,
     JobRecord,
@@ -73,8 +82,6 @@ _CLAIM_BYTES: Final = 256 << 10
 _HELD_BYTES: Final = 128 << 10
 #: One `Claim` reads at most this number of jobs to correct their delays.
 _CORRECTED_JOBS: Final = 500
-#: About the bytes of a job's records without its calls.
-_JOB_BYTES: Final = 512
 _LOST: Final = "its leader crashed, was blocked or became unreachable during the attempt"
 _NO_SPARE_VOTER: Final = (
     "several leaders have failed during its attempts, and one more failure would stop the cluster, "
@@ -96,7 +103,7 @@ class Claim(Struct, array_like=True, tag=True):
         prefers_trial: the trial of a backoff goes before the other timers that are due.
         has_threads: this leader runs the jobs in its own process, so they can stop it.
         lacks_spare_voter: a voter is missing, and no majority would remain without this leader.
-        effects: the names of the effects that the member has imported.
+        effects: the names of the effects that the member has imported, and runs itself.
     """
 
     busy: dict[str, int] = {}
@@ -126,6 +133,14 @@ class Claimed(Struct, array_like=True):
     context: tuple[int, float, float, float] = (0, 0.0, 0.0, 0.0)
     prefers_trial: bool = False
 
+    def context_of(self, job: JobRecord) -> Context:
+        """Return the `context()` for the effect of one of the jobs."""
+        revision, time, elapsed, wall_clock = self.context
+        context = Context(revision, time, elapsed, None, wall_clock)
+        context._key = job.key
+        context._due = job.time
+        return context
+
 
 decode_claimed: Final = msgpack.Decoder(Claimed).decode
 
@@ -136,14 +151,6 @@ def _is_prolonged(job: JobRecord, offset: float) -> bool:
     `offset` is the wall clock minus the elapsed time, after that step.
     """
     return job.delay_end is not None and job.time - job.delay_end > offset + MAX_SKEW
-
-
-def _size_of(job: JobRecord) -> int:
-    """Return about the bytes that a change of `job` needs in the log."""
-    size = len(job.call) + len(job.effect_call) + _JOB_BYTES
-    if job.sweep is not None:
-        size += len(job.sweep.then_call) + len(job.sweep.low) + len(job.sweep.high)
-    return size
 
 
 class Claimer:
@@ -166,10 +173,7 @@ class Claimer:
 
     def run(self, step: Claim) -> Claimed:
         """Begin the attempts of the jobs that are due, and return them."""
-        context = self._context
-        claimed = Claimed(
-            context=(context.revision, context._timestamp, context.elapsed, self._now)
-        )
+        claimed = self._new_result()
         expired, claimed.next_elapsed = expire_keys(self._attempts.view, self._elapsed)
         self._jobs.records |= expired.records
         backoff_end = end_old_backoffs(self._jobs, self._elapsed)
@@ -191,6 +195,8 @@ class Claimer:
         self._attempts.flush()
         self._claim_timers(step, pauses, claimed)
         for effect in self._jobs.effects():
+            if has_workers(effect):
+                continue
             queues = Queues(effect, is_effect=True)
             free = limits_of(effect).concurrency - step.busy.get(effect, 0)
             # An effect at its limit needs no time for the next `Claim`: the end of one of its calls
@@ -202,6 +208,10 @@ class Claimer:
         missing = [queues for queues in commands if not self._has_function(queues)]
         self._claim_jobs(missing, _CLAIM_JOBS, step.running, claimed)
         return claimed
+
+    def _new_result(self) -> Claimed:
+        context = self._context
+        return Claimed(context=(context.revision, context._timestamp, context.elapsed, self._now))
 
     def _has_function(self, queues: Queues) -> bool:
         if queues.is_effect:
@@ -224,7 +234,7 @@ class Claimer:
                 break
             job = decode_job(data)
             if job.state is JobState.WAITING and _is_prolonged(job, clock.offset):
-                self._claimed_bytes += len(data) + _JOB_BYTES
+                self._claimed_bytes += len(data) + JOB_BYTES
                 self._attempts.change(job, state=JobState.DELAYED, time=0.0, retry_at=job.delay_end)
         self._jobs.set_delay_clock(DelayClock(clock.offset, position))
 
@@ -331,7 +341,7 @@ class Claimer:
                 self._hold(job, missing)
                 continue
             taken += free if is_suspect else 1
-            self._claimed_bytes += _size_of(job)
+            self._claimed_bytes += job.size
             if (begun := self._begin_attempt(job)) is not None:
                 claimed.jobs.append(begun)
                 self._running_unfinished = max(
@@ -342,7 +352,7 @@ class Claimer:
 
     def _hold(self, job: JobRecord, missing: str) -> None:
         """Take a job out of its queue until a later term, or until its function is known."""
-        self._held_bytes += _size_of(job)
+        self._held_bytes += job.size
         attempts = self._attempts
         # No leader has the term 0, but a test can omit the term.
         term = max(attempts.term, 1) if self._has_function(job.queues) else 0

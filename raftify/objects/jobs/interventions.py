@@ -163,7 +163,8 @@ class Operator:
         for is_retry in (True, False):
             names = (name for _, name in self._jobs.queue(queues, is_retry=is_retry))
             yield from filter(None, map(self._jobs.get, names))
-        yield from filter(None, (self._jobs.get(name) for _, name in self._jobs.held(queues)))
+        for places in (self._jobs.held(queues), self._jobs.taken([function])):
+            yield from filter(None, (self._jobs.get(name) for _, name in places))
         yield from filter(None, map(self._jobs.get, self._jobs.dead_letters(position)))
 
     def _change_pause(self, step: Operate) -> None:

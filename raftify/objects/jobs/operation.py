@@ -18,6 +18,7 @@ It also reports these problems:
 - Timers of a command are paused, because one has hung or crashed (`timers/backoff.py`).
 - There are dead letters.
 - There are late jobs. This problem is not reported while all jobs are paused, or in an upgrade.
+  The jobs that wait for workers have their own text, which says whether any worker takes them.
 - Jobs need a command or an effect that the release of this member lacks. The leader also counts
   the held jobs, which can lack a table or a parameter instead (`releases.py`).
 
@@ -44,6 +45,7 @@ from typing import Final, NamedTuple
 from msgspec import MsgspecError, msgpack, structs
 
 from raftify.errors import PermissionDenied, RaftifyError, Rejected
+from raftify.objects.jobs.attempts import has_workers
 from raftify.objects.jobs.interventions import Operate
 from raftify.objects.jobs.steps import Survived
 from raftify.objects.prefixes import OPERATE_PREFIX
@@ -105,6 +107,14 @@ _LATE: Final = (
     f"jobs are more than {_LATE_SECONDS:g} s late (at least {{:,}}), most of them of `{{}}`: check "
     "the load of the leader, slow timers, the `concurrency` of the effects, and the errors in "
     "`raftify-cli jobs list ADDR`"
+)
+_NO_WORKER: Final = (
+    f"jobs of `{{}}` are more than {_LATE_SECONDS:g} s late (at least {{:,}}), because {{}}"
+)
+_WORKERS_ARE_BUSY: Final = "its workers do not keep up: start more, or raise its `concurrency`"
+_WORKERS_ARE_MISSING: Final = (
+    "no worker takes them: start `raftify-cli work` with the release of the members, or check the "
+    "log of the workers"
 )
 _MISSING: Final = (
     "this release lacks {}. These jobs wait while this member leads: install a release with their "
@@ -172,6 +182,7 @@ class _Summary(NamedTuple):
         waiting: the number of the jobs that wait or run.
         late: the numbers of the late jobs, by function.
         missing: names the commands and effects that jobs need, and that this release lacks.
+        for_workers: for each effect with late jobs and `workers=True`, whether a worker has a job.
     """
 
     waiting: int
@@ -179,6 +190,7 @@ class _Summary(NamedTuple):
     late: Counter[str]
     pauses: Pauses
     missing: str
+    for_workers: dict[str, bool]
 
 
 async def report_jobs(
@@ -194,7 +206,7 @@ async def report_jobs(
         read: runs a function on the stored records, on a thread.
     """
     replica = raft.state_machine()
-    _publish(replica, _Summary(0, 0, Counter(), Pauses(), ""), is_leader=False)
+    _publish(replica, _Summary(0, 0, Counter(), Pauses(), "", {}), is_leader=False)
     pauses = Pauses()
     while True:
         if replica.has_used_jobs or definition.periods:
@@ -240,7 +252,12 @@ def _summarize(definition: Definition, now: tuple[float, float] | None, view: Re
     if pauses.of_all is PauseCause.RESTORE and not (waiting or definition.periods):
         pauses.of_all = None
     late = _count_late(jobs, pauses, *now) if now else Counter()
-    return _Summary(waiting, dead, late, pauses, ", ".join(missing))
+    for_workers = {
+        name: any(jobs.taken([name]))
+        for name in jobs.effects()
+        if name in late and has_workers(name)
+    }
+    return _Summary(waiting, dead, late, pauses, ", ".join(missing), for_workers)
 
 
 def _count_late(jobs: Jobs, pauses: Pauses, time: float, elapsed: float) -> Counter[str]:
@@ -251,18 +268,31 @@ def _count_late(jobs: Jobs, pauses: Pauses, time: float, elapsed: float) -> Coun
     for queues in (*map(Queues, jobs.commands()), *effects):
         if of_functions.cause_for(queues) is None:
             ends = time - _LATE_SECONDS, elapsed - _LATE_SECONDS
-            late[queues.function] += jobs.count_late(queues, *ends, _MAX_LATE - late.total())
+            # Each function has a count, so that the backlog of one does not hide another one.
+            limit = max(_MAX_LATE - late.total(), 1)
+            late[queues.function] += jobs.count_late(queues, *ends, limit)
     return +late
+
+
+def _describe_workers(late: Counter[str], for_workers: dict[str, bool]) -> str:
+    """Return the problem of the late jobs that wait for workers, or ""."""
+    names = [name for name in for_workers if name in late]
+    if not names:
+        return ""
+    # An effect without any worker is more urgent than a slow one.
+    name = min(names, key=for_workers.__getitem__)
+    cause = _WORKERS_ARE_BUSY if for_workers[name] else _WORKERS_ARE_MISSING
+    return _NO_WORKER.format(name, late[name], cause)
 
 
 def _publish(replica: Replica, summary: _Summary, *, is_leader: bool) -> None:
     """Put the counts and the problems into the node's report, and end the solved problems."""
-    waiting, dead, late, pauses, missing = summary
+    waiting, dead, late, pauses, missing, for_workers = summary
     causes = dict.fromkeys(pauses.backoffs, PauseCause.FAILURE)
     causes |= dict.fromkeys(pauses.functions, PauseCause.OPERATOR)
     replica.job_counts = {
         "jobs_waiting": waiting,
-        "jobs_late": late.total(),
+        "jobs_late": min(late.total(), _MAX_LATE),
         "jobs_dead": dead,
         "jobs_paused": int(pauses.of_all is not None),
         **{
@@ -274,11 +304,15 @@ def _publish(replica: Replica, summary: _Summary, *, is_leader: bool) -> None:
         # An operator can pause the jobs to deploy a correction, which needs a healthy cluster.
         is_warning = bool(name) or pauses.of_all is not PauseCause.RESTORE
         replica.set_problem(Problem(ProblemKind.PAUSED_JOBS, text, is_warning, name=name))
-    is_late = late and not pauses.of_all and not replica.is_upgrading
+    if pauses.of_all or replica.is_upgrading:
+        late = Counter()
+    text = _describe_workers(late, for_workers)
+    replica.set_problem(Problem(ProblemKind.LATE_JOBS, text, is_warning=True, name="workers"))
+    late = Counter({name: count for name, count in late.items() if name not in for_workers})
     latest = max(late, key=late.__getitem__, default="")
     for kind, applies, text in (
         (ProblemKind.DEAD_LETTERS, is_leader and dead, _DEAD.format(dead)),
-        (ProblemKind.LATE_JOBS, is_late, _LATE.format(late.total(), latest)),
+        (ProblemKind.LATE_JOBS, late, _LATE.format(late.total(), latest)),
         (ProblemKind.CODE_OF_JOBS, missing, _MISSING.format(missing)),
     ):
         replica.set_problem(Problem(kind, text if applies else "", is_warning=True))

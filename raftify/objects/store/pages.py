@@ -25,6 +25,7 @@ caller, so an administrator's tool sends the `PageRequest` as a request to the l
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Annotated, Final
 
 from msgspec import Meta, MsgspecError, Struct, field, msgpack, structs
@@ -67,6 +68,8 @@ class RecordPage(Struct):
         has_more: the range has further records.
         pauses, periods: are set only for a request with `has_jobs`.
         hides_arguments: the jobs lack their arguments and errors.
+        worker_effects: with `has_jobs`, the effects that have `workers=True` in the release of the
+            member. A file does not know them.
     """
 
     shape: bytes | None
@@ -75,6 +78,7 @@ class RecordPage(Struct):
     pauses: Pauses = field(default_factory=Pauses)
     periods: dict[str, Period] = {}
     hides_arguments: bool = False
+    worker_effects: list[str] = []
 
     @classmethod
     def decode(cls, data: bytes) -> RecordPage:
@@ -85,7 +89,13 @@ class RecordPage(Struct):
             raise QueryFailed("the response is not a page of records") from None
 
 
-def answer_page_query(reader: Reader, data: bytes, *, is_administrator: bool = False) -> bytes:
+def answer_page_query(
+    reader: Reader,
+    data: bytes,
+    *,
+    is_administrator: bool = False,
+    has_workers: Callable[[str], bool] = lambda _effect: False,
+) -> bytes:
     """Return the response to `PageRequest.encode`, or raise QueryFailed."""
     try:
         request = msgpack.decode(data.removeprefix(PAGE_PREFIX), type=PageRequest)
@@ -103,6 +113,7 @@ def answer_page_query(reader: Reader, data: bytes, *, is_administrator: bool = F
             page.hides_arguments = True
             records = ((place, _without_arguments(job)) for place, job in records)
         page.pauses = jobs.pauses()
+        page.worker_effects = [*filter(has_workers, jobs.effects())]
         page.periods = {name: period for name, period in jobs.periods().items() if period.end}
     else:
         records = reader.scan(prefix + request.low, high, reverse=request.reverse)
@@ -116,7 +127,9 @@ def answer_page_query(reader: Reader, data: bytes, *, is_administrator: bool = F
 
 
 def _without_arguments(data: bytes) -> bytes:
-    """Return an encoded `JobRecord` without its calls, its error and the keys of its sweep."""
+    """Return an encoded `JobRecord` without its calls, error, worker and the keys of its sweep."""
     job = decode_job(data)
     sweep = job.sweep and structs.replace(job.sweep, low=b"", high=b"", then_call=b"")
-    return msgpack.encode(structs.replace(job, call=b"", effect_call=b"", error="", sweep=sweep))
+    lease = job.lease and structs.replace(job.lease, holder=b"", worker="")
+    hidden = structs.replace(job, call=b"", effect_call=b"", error="", sweep=sweep, lease=lease)
+    return msgpack.encode(hidden)

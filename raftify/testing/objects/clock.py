@@ -272,6 +272,9 @@ class RecordedEffect:
         outcome = result if error is None else EffectFailure(describe_error(error), self.key)
         if then is not None and (error is None or then.accepts_first(outcome)):
             step.call = check_call_size(then.with_first(job.call, outcome), then.label)
+            if error is None and self.function._limits.workers:
+                # The leader validates the result of a worker like an argument.
+                then.decode_first(then.with_first(then.empty_call, outcome))
         elif error is not None:
             step.error, step.is_fatal = describe_error(error), True
         self._driver.ended.add(job.key)

@@ -173,6 +173,7 @@ class MemoryCluster:
         shared: dict[str, Any] = {
             "_connection": connection,
             "_follow": lambda caller, request: self._member(caller)._follow(request),
+            "_stream": lambda caller, data: self._member(caller)._stream(data),
         }
         only_node: dict[str, Any] = {
             "_read_function": lambda node, *args: self._view(node)._read_function(*args),

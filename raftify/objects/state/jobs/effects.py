@@ -1,8 +1,8 @@
 """`effect`: a function that a command schedules, and that can use the network.
 
 A command can run again or be undone, so it must not charge a card or send a mail. It schedules an
-effect instead, which the leader runs after the commit (`jobs/effect_runs.py`). After a failure, the
-effect is repeated (`jobs/attempts.py`), so it can happen more than once.
+effect instead, which the leader or a worker runs after the commit (`jobs/effect_runs.py`). After a
+failure, the effect is repeated (`jobs/attempts.py`), so it can happen more than once.
 
 This module runs no job. It has the decorator, which checks the function and stores its limits, and
 `EFFECTS`, the registry of all effects of the process. It also defines `EffectFailure`, which a
@@ -35,7 +35,7 @@ from dataclasses import dataclass
 from typing import Any, Final, Generic, ParamSpec, Protocol, TypeVar, overload
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import check_int, seconds, signature_of
+from raftify.errors.arguments import check_bool, check_int, seconds, signature_of
 from raftify.objects.store.jobs import MAX_NAME_BYTES
 from raftify.objects.values.methods import Method
 
@@ -88,6 +88,7 @@ class EffectLimits:
     attempts: int | None = None
     timeout: float = 30.0
     concurrency: int = 16
+    workers: bool = False
 
 
 class EffectFunction(Generic[P, R, Returned]):
@@ -166,7 +167,11 @@ def effect(
 def effect(function: Callable[P, R], /) -> EffectFunction[P, R, R]: ...
 @overload
 def effect(
-    *, attempts: int | None = None, timeout: float = 30, concurrency: int = 16
+    *,
+    attempts: int | None = None,
+    timeout: float = 30,
+    concurrency: int = 16,
+    workers: bool = False,
 ) -> _Decorator: ...
 def effect(
     function: Any = None,
@@ -175,6 +180,7 @@ def effect(
     attempts: int | None = None,
     timeout: float = 30,
     concurrency: int = 16,
+    workers: bool = False,
 ) -> Any:
     """Mark a function that a command can pass to `context().schedule`. It can use the network.
 
@@ -207,7 +213,12 @@ def effect(
             leadership. A thread gets an exception, but only when it runs Python code again. It
             counts for `concurrency` until it ends, or until the member kills its child process.
         concurrency: the number of calls of this effect that the leader runs at a time. A thread
-            that still runs on a former leader does not count.
+            that still runs on a former leader does not count. With `workers`, the number applies
+            to each worker.
+        workers: the effect does not run on the leader, but in any number of processes that call
+            `Client.work` or `raftify-cli work`. Use it for work that computes much. Its jobs wait
+            while there is no worker. The members still import its module. The stop of a worker
+            counts like that of a leader, and the fifth crash of a worker ends the job.
 
     Raises:
         ConfigError: an argument or a type hint is invalid, or another module has an effect with
@@ -217,6 +228,7 @@ def effect(
         None if attempts is None else check_int("attempts", attempts, 1),
         seconds(timeout, EffectLimits().timeout),
         check_int("concurrency", concurrency, 1),
+        check_bool("workers", workers),
     )
     define = functools.partial(_define, limits)
     return define if function is None else define(function)

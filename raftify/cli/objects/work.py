@@ -1,0 +1,66 @@
+"""`raftify-cli work`: runs `Client.work` until SIGTERM or SIGINT.
+
+Each signal cancels that call once. So the first one begins the time of `--grace`, and the second
+one ends it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import faulthandler
+import logging
+import signal
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from raftify.cli.options import client_config
+from raftify.concurrency.event_loop import new_event_loop
+from raftify.concurrency.lifespan import handle_signal
+from raftify.errors import ConfigError
+from raftify.objects.api.client import Client
+from raftify.objects.api.worker import checked_effects
+from raftify.objects.state.jobs.effects import EFFECTS, EffectFunction
+
+
+def run_worker(state: Any, named: Sequence[object], arguments: argparse.Namespace) -> None:
+    """Run the jobs of the `named` effects, or without any of all effects for workers."""
+    config = client_config(arguments)
+    if arguments.cluster_id:
+        config = replace(config, cluster_id=arguments.cluster_id)
+    client = Client(state, cluster=arguments.addresses, config=config)
+    effects = checked_effects(named or [each for each in EFFECTS.values() if each._limits.workers])
+    if not effects:
+        raise ConfigError(
+            f"the module of {arguments.state} imports no effect with `workers=True`: mark one with "
+            "@effect(workers=True)"
+        )
+    # SIGUSR1 writes the stacks of all threads to standard error, as for `serve`.
+    if sys.platform != "win32":
+        faulthandler.register(signal.SIGUSR1, file=2)
+    # The signal handlers cancel the main task, so a cancellation is a normal stop.
+    with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
+        runner.run(_work(client, effects, arguments))
+
+
+async def _work(
+    client: Client[Any], effects: list[EffectFunction[..., Any, Any]], arguments: argparse.Namespace
+) -> None:
+    logger = logging.getLogger("raftify")
+    task = asyncio.current_task()
+    assert task is not None
+
+    def stop() -> None:
+        if not task.cancelling():
+            logger.info("the worker stops; its jobs have %g s to end", arguments.grace)
+        task.cancel()
+
+    for number in (signal.SIGINT, signal.SIGTERM):
+        handle_signal(number, stop)
+    async with client:
+        logger.info("the worker runs the jobs of %s", ", ".join(each.name for each in effects))
+        caller = client.with_options(timeout=arguments.timeout)
+        await caller.work(*effects, ttl=arguments.ttl, grace=arguments.grace)

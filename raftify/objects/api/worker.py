@@ -1,0 +1,437 @@
+"""EffectWorker: runs the jobs of effects with `workers=True` in this process, for `work`.
+
+For each effect, a loop takes as many jobs as the effect's `concurrency` allows. If it finds none,
+it waits for the signal of a member (`jobs/workers/due_jobs.py`). Each taken job gets a task. That
+task has the function called by `EffectRuns`, as on a leader, renews the job's lease, and reports
+the outcome. All requests are repeated until they succeed, so a worker outlasts an outage.
+
+If the leader answers that this worker has lost a job, a coroutine is cancelled. A thread continues,
+and its result still counts unless another worker has taken the job. For example, a function keeps
+the GIL for 15 s, so its lease of 10 s ends. The worker then logs a warning and reports the result.
+It does not take that job again meanwhile.
+
+A cancellation first ends the loops. The running jobs get `grace` seconds, and a second cancellation
+ends that time. Then their functions are interrupted, and the jobs are returned to the leader.
+
+Invariants:
+
+- A job counts for `concurrency` until its outcome is reported and its code has ended.
+- The worker runs at most one suspect at a time (`jobs/workers/leases.py`).
+- A request for jobs is not cancelled at a stop, because its jobs would wait for their leases.
+- After `grace`, the stop needs a limited time, also without a leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import secrets
+import socket
+from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from contextlib import aclosing, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from msgspec import MsgspecError
+
+from raftify.concurrency.tasks import BackgroundTasks, run_shielded, settle
+from raftify.concurrency.threads import ThreadWorker
+from raftify.errors import (
+    ConfigError,
+    MalformedMessage,
+    PeerRejected,
+    PermissionDenied,
+    QuotaExceeded,
+    RaftifyError,
+    Rejected,
+)
+from raftify.errors.arguments import MAX_SECONDS, short_repr
+from raftify.errors.failures import Failure, Repetitions, describe_omitted
+from raftify.errors.text import line_logger, short_line
+from raftify.objects.jobs.claims import Claimed, decode_claimed
+from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRuns, is_async
+from raftify.objects.jobs.steps import EndEffect
+from raftify.objects.jobs.workers.due_jobs import due_jobs_request
+from raftify.objects.jobs.workers.leases import is_suspect
+from raftify.objects.jobs.workers.requests import (
+    MAX_RUNNING_KEYS,
+    MAX_TAKEN_JOBS,
+    MAX_TTL,
+    MAX_WORKER_NAME,
+    MIN_TTL,
+    TOKEN_BYTES,
+    JobRequest,
+    RenewJob,
+    ReportJob,
+    ReturnJob,
+    TakeJobs,
+    WorkAnswer,
+    encode_work_request,
+)
+from raftify.objects.state.context import Context
+from raftify.objects.state.definition import Definition
+from raftify.objects.state.jobs.effects import EffectFunction
+from raftify.objects.store.jobs import JobRecord
+from raftify.objects.values.methods import failure_message, is_failure
+
+#: A lease is renewed this many times in each `ttl`.
+_RENEWALS: Final = 4
+#: Seconds before a failed request is repeated. It is shorter than a quarter of the shortest `ttl`.
+_RETRY_DELAY: Final = 0.2
+#: Seconds before the next request for jobs, after a failure or a job of another release.
+_TAKE_DELAY: Final = 1.0
+#: Seconds in which a stop returns the jobs and reports the last outcomes. Then the leases end them.
+_RETURN_TIMEOUT: Final = 5.0
+#: Seconds for which a stop waits for the cancelled coroutines.
+_END_TIMEOUT: Final = 1.0
+#: A repetition cannot help after these errors, so they end the worker.
+_FINAL_ERRORS: Final = (ConfigError, PeerRejected, PermissionDenied)
+_LOGGER: Final = line_logger(logging.getLogger("raftify"))
+
+
+class WorkerLink(NamedTuple):
+    """The connection of a worker to its cluster.
+
+    Attributes:
+        request: sends a request to the leader, with a timeout in seconds.
+        stream: opens a stream of any member.
+        has_ended: returns True if the client is closed, or the node has stopped.
+        timeout: the default for `request`.
+    """
+
+    request: Callable[[bytes, float], Awaitable[bytes]]
+    stream: Callable[[bytes], AsyncGenerator[bytes, None]]
+    has_ended: Callable[[], bool]
+    timeout: float
+
+
+@dataclass(frozen=True, slots=True)
+class _TakenJob:
+    """An attempt that this worker has begun at the time `start` of the event loop."""
+
+    job: JobRecord
+    context: Context
+    token: bytes
+    start: float
+
+    @property
+    def proof(self) -> tuple[str, str, bytes]:
+        """The first arguments of a `JobRequest`."""
+        return self.job.name, self.job.key, self.token
+
+
+class _EffectPlaces:
+    """The jobs of one effect in this worker."""
+
+    def __init__(self, effect: EffectFunction[..., Any, Any], runs: EffectRuns) -> None:
+        self.effect = effect
+        self.runs = runs
+        #: The jobs whose outcome is not reported yet, by their tasks.
+        self.taken: dict[asyncio.Task[None], _TakenJob] = {}
+        #: Is set when a place becomes free.
+        self.freed = asyncio.Event()
+        runs.on_free = self.freed.set
+
+    def count_free(self) -> int:
+        """Return how many further jobs the `concurrency` of the effect allows."""
+        taken = {(each.job.key, each.job.attempts) for each in self.taken.values()}
+        return self.effect._limits.concurrency - len(taken | self.runs.calls.keys())
+
+    def remove(self, task: asyncio.Task[None]) -> None:
+        del self.taken[task]
+        self.freed.set()
+
+
+def checked_effects(effects: Sequence[object]) -> list[EffectFunction[..., Any, Any]]:
+    """Return the different effects in the arguments of `work`, or raise ConfigError."""
+    by_name: dict[str, EffectFunction[..., Any, Any]] = {}
+    for each in effects:
+        if not isinstance(each, EffectFunction):
+            raise ConfigError(
+                "`work` needs functions with @effect(workers=True), without parentheses, not "
+                f"{short_repr(each)}"
+            )
+        if not each._limits.workers:
+            raise ConfigError(
+                f"the effect {each.name} runs on the leader: define it with @effect(workers=True)"
+            )
+        _ = each._method  # raises for a hint that names an undefined class
+        by_name[each.name] = each
+    return [*by_name.values()]
+
+
+def _checked_seconds(name: str, value: object, lowest: float, highest: float) -> float:
+    if isinstance(value, bool) or not (
+        isinstance(value, int | float) and lowest <= value <= highest
+    ):
+        raise ConfigError(
+            f"{name} must be {lowest:.0f} to {highest:.0f} seconds, not {short_repr(value)}"
+        )
+    return float(value)
+
+
+def decode_taken(response: bytes) -> Claimed:
+    """Return the result of `TakeJobs`, or raise Rejected or MalformedMessage."""
+    if is_failure(response):
+        raise Rejected(failure_message(response))
+    try:
+        return decode_claimed(response)
+    except (MsgspecError, ValueError, RecursionError) as error:
+        raise MalformedMessage(f"cannot decode the jobs of a worker: {error}") from None
+
+
+class EffectWorker:
+    """One call of `work`, which describes the arguments. Create it on the event loop."""
+
+    def __init__(
+        self,
+        definition: Definition,
+        link: WorkerLink,
+        effects: Sequence[object],
+        ttl: float,
+        grace: float,
+    ) -> None:
+        self._definition = definition
+        self._link = link
+        self._ttl = _checked_seconds("ttl", ttl, MIN_TTL, MAX_TTL)
+        self._grace = _checked_seconds("grace", grace, 0, MAX_SECONDS)
+        self._name = short_line(f"{socket.gethostname():.80}:{os.getpid()}", MAX_WORKER_NAME)
+        self._loop = asyncio.get_running_loop()
+        self._calls = BackgroundTasks(_LOGGER)
+        create_thread = partial(ThreadWorker, EFFECT_THREAD, computes=False)
+        self._effects = [
+            _EffectPlaces(effect, EffectRuns(definition, create_thread, self._calls))
+            for effect in checked_effects(effects)
+        ]
+        #: The requests for jobs and the attempts. They can continue after a cancellation.
+        self._tasks: set[asyncio.Task[Any]] = set()
+        #: A request that can bring a suspect is in progress.
+        self._asks_for_suspect = False
+        #: No further function begins.
+        self._is_stopping = False
+        #: Is done when the running functions must end.
+        self._interruption: asyncio.Future[None] = self._loop.create_future()
+        #: Gets the first final error of a request.
+        self._final_error: asyncio.Future[RaftifyError] = self._loop.create_future()
+        self._warnings = Repetitions(clock=self._loop.time)
+
+    async def run(self) -> None:
+        """Run jobs until this call is cancelled, or a request has a final error."""
+        loops = [
+            asyncio.create_task(self._take_jobs(places), name="raftify-worker")
+            for places in self._effects
+        ]
+        try:
+            ends: list[asyncio.Future[Any]] = [*loops, self._final_error]
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+            for each in filter(asyncio.Task.done, loops):
+                each.result()  # raises an unexpected exception
+            raise self._final_error.result()
+        except asyncio.CancelledError:
+            self._is_stopping = True
+            for each in loops:
+                each.cancel()
+            await self._wait_for_tasks(self._grace)
+            raise
+        finally:
+            self._is_stopping = True
+            await run_shielded(self._stop(loops))
+
+    async def _stop(self, loops: list[asyncio.Task[None]]) -> None:
+        await settle(*loops)
+        self._interruption.set_result(None)
+        await self._wait_for_tasks(_RETURN_TIMEOUT)
+        await settle(*self._tasks)
+        await self._calls.end(timeout=_END_TIMEOUT)
+
+    async def _wait_for_tasks(self, seconds: float) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while self._tasks:
+                    await asyncio.wait(self._tasks)
+
+    def _keep(self, task: asyncio.Task[Any]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    # -- take jobs --------------------------------------------------------------------------
+
+    async def _take_jobs(self, places: _EffectPlaces) -> None:
+        """Take the jobs of one effect until cancelled, or until a final error."""
+        name = places.effect.name
+        while True:
+            try:
+                await self._take_while_due(places)
+                async with aclosing(self._link.stream(due_jobs_request(name))) as signals:
+                    async for _ in signals:
+                        await self._take_while_due(places)
+            except RaftifyError as error:
+                if self._note_if_final(error):
+                    return
+                self._warn(name, "cannot take jobs, and tries again", error)
+            await asyncio.sleep(_TAKE_DELAY)
+
+    async def _take_while_due(self, places: _EffectPlaces) -> None:
+        """Take jobs for each free place. Return when the leader has none for this worker."""
+        while True:
+            while places.count_free() <= 0:
+                places.freed.clear()
+                await places.freed.wait()
+            taking = asyncio.create_task(self._take(places), name="raftify-take-jobs")
+            self._keep(taking)
+            self._calls.add(taking)  # after a cancellation, this retrieves its exception
+            if not await asyncio.shield(taking):
+                return
+
+    async def _take(self, places: _EffectPlaces) -> bool:
+        """Send one `TakeJobs`, and start the attempts. Return False if it has brought no job."""
+        request = self._new_request(places)
+        self._asks_for_suspect |= request.accepts_suspect
+        try:
+            response = await self._link.request(encode_work_request(request), self._link.timeout)
+        finally:
+            if request.accepts_suspect:
+                self._asks_for_suspect = False
+        claimed = decode_taken(response)
+        for job in claimed.jobs:
+            taken = _TakenJob(job, claimed.context_of(job), request.token, self._loop.time())
+            task = asyncio.create_task(self._attempt(places, taken), name="raftify-effect")
+            places.taken[task] = taken
+            task.add_done_callback(places.remove)
+            self._keep(task)
+        return bool(claimed.jobs)
+
+    def _new_request(self, places: _EffectPlaces) -> TakeJobs:
+        # Only the lease of an old attempt can have ended.
+        before = self._loop.time() - self._ttl / 2
+        running = [each.job.key for each in places.taken.values() if each.start < before]
+        has_suspect = any(
+            is_suspect(each.job) for other in self._effects for each in other.taken.values()
+        )
+        return TakeJobs(
+            places.effect.name,
+            secrets.token_bytes(TOKEN_BYTES),
+            min(places.count_free(), MAX_TAKEN_JOBS),
+            self._ttl,
+            self._name,
+            [*self._definition.commands],
+            running[:MAX_RUNNING_KEYS],
+            accepts_suspect=not (has_suspect or self._asks_for_suspect),
+        )
+
+    # -- one attempt ------------------------------------------------------------------------
+
+    async def _attempt(self, places: _EffectPlaces, taken: _TakenJob) -> None:
+        """Run one taken job, and report its outcome or return it."""
+        job = taken.job
+        if self._is_stopping:
+            await self._send(job, ReturnJob(*taken.proof, has_begun=False))
+        elif mismatch := places.effect._method.describe_stored(job.effect_call):
+            self._warn(job.effect, "returns jobs of another release", f"a job {mismatch}")
+            returned = ReturnJob(*taken.proof, has_begun=False, mismatch=f"it {mismatch}")
+            await self._send(job, returned)
+            await asyncio.sleep(_TAKE_DELAY)  # the place stays in use, which limits such writes
+        else:
+            call = asyncio.create_task(places.runs.attempt(job, taken.context))
+            renewing = asyncio.create_task(self._renew(taken))
+            try:
+                await self._finish(taken, call, renewing, can_cancel=is_async(places.effect))
+            finally:
+                await settle(call, renewing)
+
+    async def _finish(
+        self,
+        taken: _TakenJob,
+        call: asyncio.Task[EndEffect],
+        renewing: asyncio.Task[None],
+        *,
+        can_cancel: bool,
+    ) -> None:
+        """Wait for the function, the loss of the job or a stop, and act on the first of them."""
+        ends: list[asyncio.Future[Any]] = [call, self._interruption]
+        await asyncio.wait([*ends, renewing], return_when=asyncio.FIRST_COMPLETED)
+        if renewing.done() and not call.done():
+            self._warn_about_loss(taken.job)
+            if can_cancel:
+                return
+            await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        if call.done():
+            await self._report(taken, call.result())
+        else:
+            await settle(call)
+            await self._send(taken.job, ReturnJob(*taken.proof))
+
+    async def _renew(self, taken: _TakenJob) -> None:
+        """Renew the lease of a job. Return when this worker has lost the job."""
+        while True:
+            await asyncio.sleep(self._ttl / _RENEWALS)
+            if await self._send(taken.job, RenewJob(*taken.proof)) is WorkAnswer.LOST:
+                return
+
+    async def _report(self, taken: _TakenJob, end: EndEffect) -> None:
+        job = taken.job
+        call = end.call and self._definition.commands[job.command].with_version(end.call)
+        report = ReportJob(*taken.proof, call, short_line(end.error), end.is_fatal, end.place)
+        while (answer := await self._send(job, report)) is WorkAnswer.NO_SPACE:
+            error = QuotaExceeded("the result does not fit into the storage quota")
+            self._warn(job.effect, "cannot report a job, and tries again", error)
+            await asyncio.sleep(self._ttl / _RENEWALS)
+        if answer is WorkAnswer.LOST:
+            self._warn_about_loss(job)
+
+    async def _send(self, job: JobRecord, request: JobRequest) -> WorkAnswer | None:
+        """Repeat `request` until the leader answers. Return None after a final error.
+
+        A repeated report or return is answered with LOST if the first one has taken effect. So the
+        answer to such a repetition is ACCEPTED.
+        """
+        data = encode_work_request(request)
+        # A renewal must not wait for a silent leader until the lease has ended.
+        is_renewal = isinstance(request, RenewJob)
+        timeout = min(self._link.timeout, self._ttl / 2) if is_renewal else self._link.timeout
+        is_repeated = False
+        while True:
+            try:
+                answer = decode_answer(await self._link.request(data, timeout))
+            except RaftifyError as error:
+                if self._note_if_final(error):
+                    return None
+                self._warn(job.effect, "cannot reach the leader for a job, and tries again", error)
+                is_repeated = True
+                await asyncio.sleep(_RETRY_DELAY)
+            else:
+                is_unknown = answer is WorkAnswer.LOST and is_repeated and not is_renewal
+                return WorkAnswer.ACCEPTED if is_unknown else answer
+
+    def _note_if_final(self, error: RaftifyError) -> bool:
+        """Return True if no repetition can help. `run` then raises the error."""
+        is_final = isinstance(error, _FINAL_ERRORS) or self._link.has_ended()
+        if is_final and not self._final_error.done():
+            self._final_error.set_result(error)
+        return is_final
+
+    def _warn_about_loss(self, job: JobRecord) -> None:
+        self._warn(
+            job.effect,
+            "has lost a job, which can run again",
+            f"{job.name!r} was cancelled or dropped, or its lease of {self._ttl:g} s has ended. If "
+            "the effect blocks this process, for example by keeping the GIL, raise `ttl`",
+        )
+
+    def _warn(self, effect: str, event: str, cause: object) -> None:
+        """Log a warning, unless an equal one was logged recently."""
+        if count := self._warnings.add(Failure(effect, f"{event} {type(cause).__name__}", ())):
+            omitted = describe_omitted(count)
+            _LOGGER.warning("the worker of %s %s: %s%s", effect, event, cause, omitted)
+
+
+def decode_answer(response: bytes) -> WorkAnswer:
+    """Return the result of a `JobRequest`, or raise Rejected or MalformedMessage."""
+    if is_failure(response):
+        raise Rejected(failure_message(response))
+    try:
+        return WorkAnswer(response)
+    except ValueError:
+        raise MalformedMessage("cannot decode the answer to a worker") from None

@@ -1,0 +1,182 @@
+"""DueJobs: tells the idle workers of a member when a job is due.
+
+An idle worker must get a new job at once, but hundreds of them must not poll the leader. So a
+worker that has found no job reads a stream of any member, like a watch. Each message is a *signal*
+without content, after which the worker sends `TakeJobs` to the leader. A request that waits on the
+leader would count as a slow write in its metrics.
+
+While workers wait, one task counts the due jobs of each effect in the applied records. It does so
+after each entry that adds or removes a job, at the time of the next job, and once a second for all
+other changes. For example, ten workers wait for `render`, and five for `resize`. A command
+schedules two jobs of `render`. The two workers of `render` that have waited longest get a signal.
+
+A signal is only a hint. The member can lag behind, and a worker can die with its signal. So each
+stream also has a signal after `_IDLE_SECONDS`.
+
+Invariants:
+
+- Each count gives at most one signal for each due job. So a worker that cannot take a job does not
+  spin.
+- Without a waiting worker, nothing is counted. The work of a count does not depend on the number of
+  the workers, and layer 1 limits the number of their streams.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+from typing import Final, NamedTuple
+
+from raftify.errors import NodeStopped, RaftifyError, Rejected
+from raftify.objects.prefixes import DUE_JOBS_PREFIX
+from raftify.objects.store.jobs import MAX_NAME_BYTES, Jobs, Queues
+from raftify.objects.store.records import Reader
+from raftify.objects.store.replica import Replica
+
+#: Seconds after which a worker gets a signal without a due job.
+_IDLE_SECONDS: Final = 10.0
+#: The shortest time between two counts, in seconds. A busy cluster has many more entries.
+_MIN_INTERVAL: Final = 0.005
+#: The count of each queue stops at this number, because each job costs a read.
+_MAX_COUNT: Final = 32
+
+
+class DueCount(NamedTuple):
+    """The result of one count.
+
+    Attributes:
+        due: the numbers of the due jobs that are not paused, by effect.
+        seconds: until the next job is due.
+    """
+
+    due: Counter[str]
+    seconds: float
+
+
+def due_jobs_request(effect: str) -> bytes:
+    """Return the request for `DueJobs.stream`."""
+    return DUE_JOBS_PREFIX + effect.encode()
+
+
+class DueJobs:
+    """The streams of the idle workers of one member. Use it on the event loop.
+
+    Args:
+        clocks: returns the wall clock and the elapsed time, in seconds.
+        read: runs a function on the stored records, on a thread.
+        interval: the longest time between two counts, in seconds.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        clocks: Callable[[], tuple[float, float]],
+        read: Callable[[Callable[[Reader], DueCount]], Awaitable[DueCount]],
+        interval: float,
+    ) -> None:
+        self._clocks = clocks
+        self._read = read
+        self._interval = interval
+        self._loop = asyncio.get_running_loop()
+        #: The futures of the waiting workers by effect, the oldest first.
+        self._waiters: dict[str, dict[asyncio.Future[None], None]] = {}
+        #: The due jobs of the last count for which no worker has got a signal.
+        self._unsignaled = Counter[str]()
+        self._has_waiter = asyncio.Event()
+        self._changed = asyncio.Event()
+        #: An entry has added or removed a job since the start of the last count.
+        self._is_stale = False
+        self._has_ended = False
+        replica.on_job_count = self._on_job_count
+
+    async def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        """Yield the signals for a `due_jobs_request`. Raise NodeStopped when the member stops."""
+        if len(data) > len(DUE_JOBS_PREFIX) + MAX_NAME_BYTES:
+            raise Rejected(f"the name of an effect has at most {MAX_NAME_BYTES} bytes")
+        effect = data[len(DUE_JOBS_PREFIX) :].decode(errors="replace")
+        while not self._has_ended:
+            if self._unsignaled[effect]:
+                self._unsignaled[effect] -= 1
+            else:
+                await self._wait(effect)
+            yield b"due"
+        raise NodeStopped("this member is stopping")
+
+    async def run(self) -> None:
+        """Count the due jobs and give the signals, until cancelled. That ends all streams."""
+        try:
+            while True:
+                await self._has_waiter.wait()
+                seconds = await self._count()
+                await asyncio.sleep(_MIN_INTERVAL)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(seconds - _MIN_INTERVAL):
+                        await self._changed.wait()
+        finally:
+            self._has_ended = True
+            for effect in self._waiters:
+                self._signal(effect, len(self._waiters[effect]))
+
+    def _on_job_count(self) -> None:
+        """Start the next count. This runs on the state machine's thread."""
+        if not self._is_stale and not self._has_ended:
+            self._is_stale = True
+            self._loop.call_soon_threadsafe(self._changed.set)
+
+    async def _wait(self, effect: str) -> None:
+        future = self._loop.create_future()
+        waiters = self._waiters.setdefault(effect, {})
+        waiters[future] = None
+        self._has_waiter.set()
+        try:
+            await asyncio.wait([future], timeout=_IDLE_SECONDS)
+        finally:
+            del waiters[future]
+            if not waiters:
+                del self._waiters[effect]
+            if not self._waiters:
+                self._has_waiter.clear()
+
+    async def _count(self) -> float:
+        """Count the due jobs, and give the signals. Return the seconds until the next count."""
+        self._changed.clear()
+        self._is_stale = False
+        try:
+            count = await self._read(partial(_count_due, *self._clocks()))
+        except RaftifyError:  # the next count tries again
+            return self._interval
+        self._unsignaled = count.due
+        for effect, due in count.due.items():
+            self._unsignaled[effect] = due - self._signal(effect, due)
+        return min(count.seconds, self._interval)
+
+    def _signal(self, effect: str, limit: int) -> int:
+        """Wake up to `limit` workers of `effect`, and return their number."""
+        waiting = (future for future in self._waiters.get(effect, ()) if not future.done())
+        woken = [*islice(waiting, limit)]
+        for future in woken:
+            future.set_result(None)
+        return len(woken)
+
+
+def _count_due(time: float, elapsed: float, view: Reader) -> DueCount:
+    jobs = Jobs(view)
+    pauses = jobs.pauses()
+    due = Counter[str]()
+    seconds = math.inf
+    for effect in jobs.effects():
+        queues = Queues(effect, is_effect=True)
+        if pauses.cause_for(queues) is not None:
+            continue
+        for is_retry, now in ((True, elapsed), (False, time)):
+            for start, _ in islice(jobs.queue([queues], is_retry=is_retry), _MAX_COUNT):
+                if start > round(now, 6):
+                    seconds = min(seconds, start - now)
+                    break
+                due[effect] += 1
+    return DueCount(due, seconds)
