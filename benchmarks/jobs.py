@@ -1,4 +1,4 @@
-"""Measure the lateness of timers, the cost of waiting ones, a backlog, and effects. Needs Linux."""
+"""Measure the lateness of timers, waiting ones, a backlog, effects and workers. Needs Linux."""
 
 from __future__ import annotations
 
@@ -95,10 +95,10 @@ async def backlog(run: Run, cluster: Cluster) -> None:
     run.results.add_target("backlog, longest added delay in ms", delay, 100, at_most=True)
 
 
-async def effects(place: str, run: Run, cluster: Cluster) -> None:
-    """Measure effects that do nothing. `place` says where they run, for the rows."""
+async def measure_effects(run: Run, cluster: Cluster, kind: str, row: str) -> None:
+    """Measure effects that do nothing. `kind` selects the function; see `Timers.plan`."""
 
-    async def run_effects(kind: str, count: int, gap: float) -> list[dict[str, float]]:
+    async def run_effects(count: int, gap: float) -> list[dict[str, float]]:
         first = cluster.acknowledged
         await plan_soon(run, cluster, count, gap, 0, kind)
         return list(await cluster.leader.call("effects", first, count, timeout=_TIMEOUT))
@@ -107,16 +107,31 @@ async def effects(place: str, run: Run, cluster: Cluster) -> None:
         f"The latencies are for {_EFFECTS_PER_SECOND} effects per second, from the time of a job "
         "until its effect begins, and until its `then` begins. The rate is for a backlog."
     )
-    table = run.results.table("Effects", note)
     steady = round(_EFFECTS_PER_SECOND * run.seconds) + 1
     due = 50 if run.arguments.quick else _DUE_EFFECTS
+    begin, end = await run_effects(steady, 1 / _EFFECTS_PER_SECOND)
+    _, of_backlog = await run_effects(due, 0)
+    values = {"effects per second": 1000 * due / of_backlog[SLOWEST]}
+    for name in P50, P99:
+        values |= {f"begin, {name}": begin[name], f"then, {name}": end[name]}
+    run.results.table("Effects", note).record(row, values)
+
+
+async def effects(place: str, run: Run, cluster: Cluster) -> None:
+    """Measure the effects of the leader. `place` says where they run, for the rows."""
     for kind in "def", "async def":
-        begin, end = await run_effects(kind, steady, 1 / _EFFECTS_PER_SECOND)
-        _, of_backlog = await run_effects(kind, due, 0)
-        values = {"effects per second": 1000 * due / of_backlog[SLOWEST]}
-        for name in P50, P99:
-            values |= {f"begin, {name}": begin[name], f"then, {name}": end[name]}
-        table.record(f"{kind}, {place}", values)
+        await measure_effects(run, cluster, kind, f"{kind}, {place}")
+
+
+async def workers(run: Run, cluster: Cluster) -> None:
+    """Measure an effect with `workers=True`, first in one process, and then in four."""
+    started = 0
+    for count, row in (1, "def, in 1 worker"), (4, "def, in 4 workers"):
+        for number in range(started, count):
+            worker = await cluster.spawn(f"worker-{number + 1}", cluster.leader_index, "")
+            await worker.call("connect")
+        started = count
+        await measure_effects(run, cluster, "worker", row)
 
 
 PARTS: dict[str, Callable[[Run, Cluster], Awaitable[None]]] = {
@@ -125,6 +140,7 @@ PARTS: dict[str, Callable[[Run, Cluster], Awaitable[None]]] = {
     "waiting": waiting,
     "effects": partial(effects, "in the member"),
     "children": partial(effects, "in a child"),
+    "workers": workers,
 }
 
 

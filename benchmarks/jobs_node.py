@@ -1,4 +1,4 @@
-"""A node for `benchmarks.jobs`. The leader gets all commands, and its clock measures all times."""
+"""A node or a worker for `benchmarks.jobs`. The leader gets all commands."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ from time import time
 
 from benchmarks.load import percentile
 from benchmarks.process import Setup, raft_config, run_process, serve
-from raftify import Config, Node, State, Table, command, context, effect, query
+from raftify import Client, Config, Node, State, Table, command, context, effect, query
+from raftify.concurrency.tasks import settle
 
 #: The timers that one command schedules.
 STEP = 2000
@@ -27,6 +28,11 @@ async def async_effect(due: float) -> float:
     return time() - due
 
 
+@effect(workers=True)
+def worker_effect(due: float) -> float:
+    return time() - due
+
+
 class Timers(State):
     rings: int = 0
     calls: int = 0
@@ -35,7 +41,7 @@ class Timers(State):
 
     @command(time_limit=60)
     def plan(self, count: int, first: float, gap: float, kind: str) -> None:
-        """Schedule timers, or with the `kind` "def" or "async def" effects."""
+        """Schedule timers, or with the `kind` "def", "async def" or "worker" effects."""
         for number in range(count):
             due = first + number * gap
             when = datetime.fromtimestamp(due, UTC)
@@ -43,6 +49,8 @@ class Timers(State):
                 context().schedule(when, plain_effect, due).then(Timers.end_effect, due)
             elif kind == "async def":
                 context().schedule(when, async_effect, due).then(Timers.end_effect, due)
+            elif kind == "worker":
+                context().schedule(when, worker_effect, due).then(Timers.end_effect, due)
             else:
                 context().schedule(when, Timers.ring, due)
 
@@ -122,5 +130,23 @@ async def run_node(setup: Setup) -> None:
         await serve(lambda _: node.call(Timers.call), state, plan, lateness, effects, call_until)
 
 
+async def run_worker(setup: Setup) -> None:
+    """Run the jobs of `worker_effect` until the benchmark ends this process."""
+
+    async def connect() -> None:
+        await client.read(Timers.count_rings)
+
+    async with Client(Timers, cluster=setup.addresses) as client:
+        working = asyncio.create_task(client.work(worker_effect))
+        try:
+            await serve(lambda _: client.call(Timers.call), connect)
+        finally:
+            await settle(working)
+
+
+async def run_node_or_worker(setup: Setup) -> None:
+    await (run_node(setup) if setup.directory else run_worker(setup))
+
+
 if __name__ == "__main__":
-    run_process(run_node)
+    run_process(run_node_or_worker)

@@ -41,7 +41,7 @@ TESTED_ELSEWHERE = {
 }
 MAX_SHAPES = 2
 #: Pages in docs/objects that show all output of their snippets.
-WITH_OUTPUT = {"indexes.md", "locks.md", "versions.md"}
+WITH_OUTPUT = {"indexes.md", "locks.md", "versions.md", "workers.md"}
 OUTPUT = re.compile(r"^```\n\n```text\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
