@@ -463,7 +463,10 @@ class StateCaller(Generic[S]):
 
     async def _request(self, data: bytes, timeout: float) -> bytes:
         """Send a request without a session to the leader."""
-        return await self._connected()[0].request(data, timeout=timeout)
+        try:
+            return await self._connected()[0].request(data, timeout=timeout)
+        except LocalApplyPending as error:  # a worker does not read the state of its node
+            return cast("bytes", error.result)
 
     def _stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
         """Return the messages of a stream of any member. `Member` uses its own service instead."""

@@ -82,6 +82,8 @@ _RENEWALS: Final = 4
 _RETRY_DELAY: Final = 0.2
 #: Seconds before the next request for jobs, after a failure or a job of another release.
 _TAKE_DELAY: Final = 1.0
+#: A worker that was busy for these seconds opens a new stream. A member closes an unread one.
+_UNREAD_SECONDS: Final = 10.0
 #: Seconds in which a stop returns the jobs and reports the last outcomes. Then the leases end them.
 _RETURN_TIMEOUT: Final = 5.0
 #: Seconds for which a stop waits for the cancelled coroutines.
@@ -226,8 +228,9 @@ class EffectWorker:
         try:
             ends: list[asyncio.Future[Any]] = [*loops, self._final_error]
             await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
-            for each in filter(asyncio.Task.done, loops):
-                each.result()  # raises an unexpected exception
+            for each in loops:
+                if each.done():
+                    each.result()  # raises an unexpected exception
             raise self._final_error.result()
         except asyncio.CancelledError:
             self._is_stopping = True
@@ -264,14 +267,21 @@ class EffectWorker:
         while True:
             try:
                 await self._take_while_due(places)
-                async with aclosing(self._link.stream(due_jobs_request(name))) as signals:
-                    async for _ in signals:
-                        await self._take_while_due(places)
+                await self._take_after_signals(places)
             except RaftifyError as error:
                 if self._note_if_final(error):
                     return
                 self._warn(name, "cannot take jobs, and tries again", error)
-            await asyncio.sleep(_TAKE_DELAY)
+                await asyncio.sleep(_TAKE_DELAY)
+
+    async def _take_after_signals(self, places: _EffectPlaces) -> None:
+        """Take jobs after each signal of one stream. Return if the member may have closed it."""
+        async with aclosing(self._link.stream(due_jobs_request(places.effect.name))) as signals:
+            async for _ in signals:
+                start = self._loop.time()
+                await self._take_while_due(places)
+                if self._loop.time() - start > _UNREAD_SECONDS:
+                    return
 
     async def _take_while_due(self, places: _EffectPlaces) -> None:
         """Take jobs for each free place. Return when the leader has none for this worker."""
