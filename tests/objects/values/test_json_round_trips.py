@@ -87,8 +87,11 @@ def test_a_result_has_the_json_of_pydantic(hint: Hint, data: st.DataObject) -> N
         try:
             adapter = pydantic.TypeAdapter(hint.type)
             expected = adapter.dump_json(value)
-        except (pydantic.PydanticUserError, ValueError):  # it has no schema for `bytearray`
+        # It has no schema for `bytearray`, and warns about an `int` in `float | bool`.
+        except (pydantic.PydanticUserError, ValueError, UserWarning):
             return
+    if "Union" in hint.text and "Decimal" in hint.text:
+        return  # `int | Decimal` is one form, whose JSON is always a string
     assert _sorted(json.loads(text)) == _sorted(json.loads(expected))
     # pydantic selects the member of a union by other rules, and cannot read each of its own texts.
     if "Union" not in hint.text and "NaN" not in text:

@@ -121,7 +121,7 @@ class MethodJson:
         """Return the JSON text of a value that `Method.decode_result` has returned.
 
         Raises:
-            TypeError: the value would not return unchanged from JSON. The method has run.
+            TypeError: the value would not return unchanged from JSON.
         """
         try:
             plain = self._result_form.write(value, 0)
