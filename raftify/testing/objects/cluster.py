@@ -206,7 +206,8 @@ class MemoryCluster:
         @asynccontextmanager
         async def backend(cluster: Cluster) -> AsyncIterator[tuple[_OnLoop, _MemoryService]]:
             if cluster._member is None:
-                client = cast("RemoteBackend", cluster._backend)._new_client()
+                remote = cast("RemoteBackend", cluster._backend)
+                client = remote._new_client(remote._addresses)
                 place = _Place.of_client(client)
                 # Each call replaces this service by the one at `place`, in `parts`.
                 service = self._coordination(_Place([], ""))
