@@ -1,8 +1,9 @@
-"""Measure the memory, the restarts and the pauses of members with a large table. Needs Linux."""
+"""Measure the memory, the restarts, the pauses and the export of a large table. Needs Linux."""
 
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import re
 import sys
@@ -10,6 +11,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from subprocess import PIPE, Popen
+from tempfile import TemporaryDirectory
 from time import perf_counter
 
 from benchmarks.driver import Cluster, InvalidRun, Program
@@ -18,6 +21,11 @@ from examples.support.children import Child
 
 _TIMEOUT = 3600.0
 SECONDS, SLOWEST, MEMORY = "seconds", "slowest write, s", "peak MiB"
+EXPORT_MEMORY = "peak RSS, MiB"
+_EXPORT_NOTE = (
+    "`raftify-cli export` downloads a backup, builds the records, and writes the SQLite file. A "
+    "record has about 300 bytes. The memory includes the mapped pages of files."
+)
 _NOTE = (
     "During most steps, a client changes one record at a time. The memory is the anonymous memory "
     "of the largest member. A start lasts from that of the process until a linearizable read."
@@ -98,8 +106,50 @@ class Steps:
         await measure("clear", lambda: self.change(0, "clear"), writes=False)
 
 
+def _export(addresses: list[str], path: Path, records: int) -> dict[str, float]:
+    """Run `raftify-cli export`, and return its seconds and the peak of its memory."""
+    arguments = "export", ",".join(addresses), str(path), "--overwrite", "--json"
+    start = perf_counter()
+    with Popen([sys.executable, "-m", "raftify.cli.main", *arguments], stdout=PIPE) as process:
+        assert process.stdout is not None
+        output = process.stdout.read()
+        _, status, usage = os.wait4(process.pid, 0)
+    if status or json.loads(output)["tables"]["invoices"] != records:
+        raise InvalidRun(f"the export has failed: {output.decode()}")
+    return {
+        SECONDS: perf_counter() - start,
+        EXPORT_MEMORY: usage.ru_maxrss / 1024,
+        "file, MiB": path.stat().st_size / 2**20,
+    }
+
+
+async def measure_export(run: Run, program: Program) -> None:
+    records: int = 1000 if run.arguments.quick else run.arguments.export_records
+    table = run.results.table(f"An export of {records:,} records of five fields", _EXPORT_NOTE)
+    async with Cluster.open(program, run.directory) as cluster:
+        cluster.allows_elections = True
+        client = await cluster.client()
+        await client.call("add_invoices", records, timeout=_TIMEOUT)
+        with TemporaryDirectory(prefix="work-", dir=run.directory) as directory:
+            export = partial(_export, [*cluster.addresses], Path(directory, "export.db"), records)
+            table.record("with a long log", await asyncio.to_thread(export))
+            for node in cluster.nodes.values():
+                await node.call("snapshot", timeout=_TIMEOUT)
+            table.record("after a snapshot", await asyncio.to_thread(export))
+    peak = max(table.median(row, EXPORT_MEMORY) for row in table.rows)
+    run.results.add_target(f"export: {EXPORT_MEMORY}", peak, 300, at_most=True)
+
+
 async def measure(run: Run) -> None:
     program = Program((sys.executable, "-m", "benchmarks.records_node"))
+    if "records" in run.arguments.only:
+        await measure_members(run, program)
+    if "export" in run.arguments.only:
+        with run.part("export"):
+            await measure_export(run, program)
+
+
+async def measure_members(run: Run, program: Program) -> None:
     with run.part("records"):
         async with Cluster.open(program, run.directory) as cluster:
             cluster.allows_elections = True  # a pause shows in the slowest write
@@ -116,8 +166,9 @@ async def measure(run: Run) -> None:
 
 
 if __name__ == "__main__":
-    parser = create_parser("records", __doc__, ["records"], seconds=1, storage=False)
+    parser = create_parser("records", __doc__, ["records", "export"], seconds=1, storage=False)
     parser.add_argument("--records", type=int, default=10_000_000, help="default: %(default)s")
+    parser.add_argument("--export-records", type=int, default=10**6, help="default: %(default)s")
     parser.add_argument("--only-restart", action="store_true", help="end after the clean start")
     parser.set_defaults(rounds=1)
     sys.exit(Run(parser).main(measure))

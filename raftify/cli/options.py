@@ -111,7 +111,7 @@ def add_address(
         help=f"host or host:port of {which} (default: $RAFTIFY_ADDRESS, or `address` in the "
         "file $RAFTIFY_PROFILE or ~/.config/raftify/profile.toml)",
     )
-    parser.set_defaults(single_address=single)  # for ProfileParser
+    parser.set_defaults(single_address=single, or_path=or_path)  # for ProfileParser
     add_connection(parser, timeout=timeout)
 
 

@@ -24,6 +24,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from raftify.errors import Rejected
 from raftify.errors.text import printable
 
 #: A description of a node, a log or a membership, with values that JSON can contain.
@@ -78,14 +79,27 @@ def print_problem(text: str) -> None:
     print(f"problem: {printable(text)}", file=sys.stderr)
 
 
+def confirm(question: str) -> None:
+    """Ask the operator for confirmation. Raises Rejected if the answer is not "yes"."""
+    sys.stdout.flush()
+    print(f"{printable(question)} Type yes to continue: ", file=sys.stderr)
+    if sys.stdin.readline().strip() != "yes":
+        raise Rejected("not confirmed, so the data was not changed; scripts can use --yes")
+
+
 def print_json(value: object) -> None:
-    """Print `value` as one line of JSON.
+    """Print `value` as one line of JSON."""
+    sys.stdout.write(json_text(value) + "\n")
+
+
+def json_text(value: object, indent: int | None = None) -> str:
+    """Return `value` as JSON for standard output.
 
     Characters outside ASCII are escaped if the output is not UTF-8, or if one is not printable.
     """
     is_utf8 = sys.stdout.encoding.lower().replace("-", "") == "utf8"
-    line = json.dumps(value, ensure_ascii=not is_utf8)
-    sys.stdout.write((line if line.isprintable() else json.dumps(value)) + "\n")
+    text = json.dumps(value, ensure_ascii=not is_utf8, indent=indent)
+    return text if text.replace("\n", "").isprintable() else json.dumps(value, indent=indent)
 
 
 def print_result(values: Json, text: str, *, raw: bool) -> None:

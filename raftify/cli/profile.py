@@ -183,6 +183,8 @@ class ProfileParser(argparse.ArgumentParser):
             return False
         following = args[1:][self._first_positional(args[1:]) :]
         is_followed = bool(following) and not _JSON_ARGUMENTS.match(following[0])
+        if is_followed and self.get_default("or_path"):  # as in `export backups/last out.db`
+            return True
         is_path = "/" in args[0] and ":" not in args[0] and others[0].type is Path
         if not is_followed or is_path or args[0].isdecimal() or "=" in args[0]:
             return False

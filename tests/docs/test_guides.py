@@ -34,6 +34,7 @@ TESTED_ELSEWHERE = {
     "linearizability.md",
     "chaos.md",
     "backup.md",
+    "data.md",
     "blocking.md",
     "bugs.md",  # Sentry and OpenTelemetry would change the process of the tests
     "storage.md",

@@ -236,7 +236,7 @@ async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
 @pytest.mark.long
 async def test_a_million_records_need_little_memory_and_pause_no_write(tmp_path: Path) -> None:
     """The limits allow for a loaded machine. With the state in memory, it took 875 MiB and 9 s."""
-    arguments = ("--records", "1000000", "--results", str(tmp_path))
+    arguments = ("--only", "records", "--records", "1000000", "--results", str(tmp_path))
     async with program("-m", "benchmarks.records", *arguments) as bench:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()

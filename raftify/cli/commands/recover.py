@@ -31,7 +31,6 @@ Invariants:
 from __future__ import annotations
 
 import argparse
-import sys
 from dataclasses import asdict
 from functools import partial
 from pathlib import Path
@@ -40,6 +39,7 @@ from typing import Final
 from raftify.cli.format import Decoders
 from raftify.cli.options import Commands, add_command, add_connection
 from raftify.cli.output import (
+    confirm,
     key_value_table,
     make_console,
     print_json,
@@ -65,6 +65,7 @@ from raftify.raft.storage.records.store import RecordStorage
 from raftify.raft.storage.recoverable import diverged_error
 from raftify.raft.storage.restart_files import DIVERGED_FILE
 
+_QUESTION: Final = "Are all other members permanently stopped?"
 #: The operator reads this text before the confirmation.
 _EXPLANATION: Final = (
     "This node becomes the only member of a new cluster, with all entries of this log. Other "
@@ -136,7 +137,7 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             if not arguments.raw:
                 _print_log(before)
             if not arguments.yes:
-                _confirm()
+                confirm(_QUESTION)
                 if not arguments.force:
                     check()  # the confirmation can take long, and a member can start meanwhile
         storage.recover(address, force=True)  # the data is checked, and the directory is locked
@@ -203,7 +204,7 @@ def _ask_about_log_set_aside(arguments: argparse.Namespace, old: Path) -> None:
                     check_members(arguments, membership, *last_entry)
                 _print_log(log)
         if not arguments.yes:
-            _confirm()
+            confirm(_QUESTION)
     finally:
         lock.release()
 
@@ -264,10 +265,3 @@ def _print_explanation() -> None:
     console = make_console()
     for line in _EXPLANATION.splitlines():
         console.print(line)
-
-
-def _confirm() -> None:
-    """Ask the operator for confirmation. Raises Rejected if the answer is not "yes"."""
-    print("Are all other members permanently stopped? Type yes to continue: ", file=sys.stderr)
-    if sys.stdin.readline().strip() != "yes":
-        raise Rejected("not confirmed, so the data was not changed; scripts can use --yes")

@@ -57,7 +57,9 @@ def temporary_replica(path: Path, until: int | None, progress: ReplayProgress) -
         replica = _Copy(Path(directory), path)
         try:
             replica.reset()
+            replica.releases_pages = True
             replay(path, replica, until, progress)
+            replica.releases_pages = False
             yield replica
         finally:
             replica.close(None)

@@ -171,8 +171,14 @@ class RecordDirectory:
             self._remove_checkpoint()
         self._remove_files(except_for=())
 
-    def create(self, blocks: Iterable[list[tuple[bytes, bytes]]]) -> LmdbRecords:
-        """Write sorted records to a new file, which then replaces the current one."""
+    def create(
+        self, blocks: Iterable[list[tuple[bytes, bytes]]], *, releases_pages: bool = False
+    ) -> LmdbRecords:
+        """Write sorted records to a new file, which then replaces the current one.
+
+        Args:
+            releases_pages: keep the resident memory small; see `LmdbRecords.release_pages`.
+        """
         path = self.path / f"{secrets.token_hex(4)}.mdb"
         lock_file, temporary = Path(f"{path}{LOCK_SUFFIX}"), self.path / f"{_CURRENT}.new"
         records = None
@@ -186,6 +192,8 @@ class RecordDirectory:
                 if records.size_bytes > synced + _SYNC_BYTES:
                     records.sync()
                     synced = records.size_bytes
+                    if releases_pages:
+                        records.release_pages()
             with self._errors():
                 _write(temporary, path.name.encode())
                 temporary.replace(self.path / _CURRENT)

@@ -228,6 +228,16 @@ class LmdbRecords:
         except lmdb.Error as error:  # LMDB has already removed the old map
             raise self.damaged(f"its memory map is lost: {error}") from error
 
+    def release_pages(self) -> None:
+        """Remove the pages that were read from the memory of this process. No reader may be open.
+
+        They count for its resident size until the file is mapped again, although the system can
+        drop them at any time. A tool that reads a large file once calls this now and then.
+        """
+        with self._lock, self._errors("map", StorageError):
+            assert not any(reader.is_open for reader in self._readers)
+            self._environment.set_mapsize(self._environment.info()["map_size"])
+
     def _with_room(self, write: Callable[[T], None], data: T) -> None:
         """Call `write`. Repeat it with a larger memory map while the map is full.
 

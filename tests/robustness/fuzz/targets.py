@@ -11,8 +11,11 @@ from random import Random
 TARGETS = {
     "commands": ("coordination", r"coordination\.store|raft\.sessions"),
     "session_table": ("coordination", r"raft\.sessions"),
-    "executor": ("objects", r"objects\.(leader\.(executor|sessions)|jobs|state|store|values)"),
     "locks": ("locks", r"objects\.(leader\.fences|state\.bases\.locks)"),
+    "executor": (
+        "objects",
+        r"objects\.(leader\.(executor|sessions|corrections)|jobs|state|store|values)",
+    ),
     "machines": ("examples", r"^examples\.(?!support)"),
     "values": ("objects", r"objects\.values"),
     "json_calls": ("json_calls", r"json_calls|json_rpc|values\.json|cli\.objects\.call"),

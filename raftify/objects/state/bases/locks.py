@@ -49,6 +49,8 @@ from raftify.objects.values.methods import Method
 
 #: The name of the field with the contenders.
 LOCK_TABLE: Final = "raftify_locks"
+#: The fields of `Locks`. They belong to the framework, so an operator cannot change them.
+LOCK_FIELDS: Final = (LOCK_TABLE, "raftify_lock_search")
 #: The bytes of the secret of a request, and of its stored hash.
 SECRET_BYTES: Final = 16
 #: The longest name of a lock in bytes. A key must have room for it, even if each byte is escaped.
