@@ -20,11 +20,11 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from types import FunctionType, GenericAlias, ModuleType
+from types import CodeType, FunctionType, GenericAlias, ModuleType
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
 
 from raftify.errors import ConfigError
@@ -138,6 +138,7 @@ class Migration(State):
                     "takes the field away: keep one"
                 )
         _check_method(cls.finish, "`finish`", "no parameter", (0,))
+        _check_all_methods_run(cls, functions)
         cls._raftify_drops = drops
         cls._raftify_methods = tuple(methods)
         cls._raftify_code = _digest_of_code(cls, functions)
@@ -209,6 +210,30 @@ def _check_method(function: Any, what: str, wanted: str, counts: tuple[int, ...]
         f"{what} needs a method without `async` or `yield` that takes {wanted} after `self`, not "
         f"{short_repr(function)}"
     )
+
+
+def _check_all_methods_run(kind: type, functions: list[FunctionType]) -> None:
+    """Raise ConfigError for a public method that nothing calls. It has probably lost its `each`.
+
+    The upgrade would succeed without its work, and the migration would never run again.
+    """
+    used = {name for function in functions for name in _names_in(inspect.unwrap(function).__code__)}
+    for name, value in vars(kind).items():
+        if not isinstance(value, FunctionType) or name.startswith("_") or name == "finish":
+            continue
+        if name not in used and "_raftify_each" not in vars(value):
+            raise ConfigError(
+                f"{kind.__name__}.{name} would never run. Add @each, or name it `finish` if it "
+                f"runs once. If other code calls it, name it `_{name}`"
+            )
+
+
+def _names_in(code: CodeType) -> Iterator[str]:
+    """Yield the names of the attributes and globals in a function and in its inner functions."""
+    yield from code.co_names
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _names_in(constant)
 
 
 def _digest_of_code(kind: type, functions: list[FunctionType]) -> bytes:
