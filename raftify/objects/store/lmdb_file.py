@@ -266,15 +266,14 @@ class LmdbRecords:
             StorageFull: the disk refused the write, or the map cannot grow. Nothing has changed.
             StorageCorrupted: the file is damaged.
         """
-        if self.has_pending_ranges:
+        frees_first = self.has_pending_ranges
+        if frees_first:
             # Free first, because an upgrade fills a deleted table again in key order. The freeing
             # then stays ahead of it, so the new records need no redirect and no second write.
             self._free_for(changes)
-            self._with_room(self._write, changes)
-        else:
-            self._with_room(self._write, changes)
-            if self.has_pending_ranges:
-                self._free_for(changes)
+        self._with_room(self._write, changes)
+        if self.has_pending_ranges and not frees_first:
+            self._free_for(changes)
 
     def _write(self, changes: Iterable[Changes]) -> None:
         with self._environment.begin(write=True) as transaction:
