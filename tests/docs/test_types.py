@@ -22,9 +22,8 @@ INDEPENDENT = {
     "simulation.md",
 }
 #: Names that a page uses without a definition.
-DEFINITIONS = {
-    "security.md": "Store, ME, CLUSTER = HashStore, 'a:1', ['a:1']\n",
-} | dict.fromkeys(COORDINATION_PAGES, "import raftify\ncluster: raftify.Cluster\n")
+DEFINITIONS = {"security.md": "Store, ME, CLUSTER = HashStore, 'a:1', ['a:1']\n"}
+COORDINATION_DEFINITIONS = "import raftify\ncluster: raftify.Cluster\n"
 #: Pages with incomplete code: for developers of raftify, or with a class that they do not show.
 NOT_CHECKED = {"storage.md", "backup.md"}
 #: Users do not have the checkout's settings. `make lint` checks raftify itself. The skipped
@@ -50,7 +49,10 @@ def program(page: Path) -> str:
     )
     if page.name == "testing.md":
         first = snippets(DOCS / "objects/services.md")
-    body = "\n".join([*first, DEFINITIONS.get(page.name, ""), *snippets(page)])
+    definitions = DEFINITIONS.get(page.name, "")
+    if page.parent.name == "coordination" and page.name in COORDINATION_PAGES:
+        definitions = COORDINATION_DEFINITIONS
+    body = "\n".join([*first, definitions, *snippets(page)])
     return "async def main() -> None:\n" + indent(body, "    ")
 
 
