@@ -43,7 +43,7 @@ from raftify.objects.jobs.workers.requests import (
     WorkRequest,
     holder_of,
 )
-from raftify.objects.state.context import Context
+from raftify.objects.state.context import Context, Interrupted
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.scheduling import check_call_size
 from raftify.objects.state.transaction import CommandOutcome
@@ -181,9 +181,14 @@ class WorkTransaction:
         return WorkAnswer.ACCEPTED
 
     def _store_result(self, job: JobRecord, lease: WorkerLease, reported: bytes) -> WorkAnswer:
+        method = self._definition.commands[job.command]
+        # The check runs validators of the class, and sets context variables (`DIFFERENCES`).
+        variables = self._definition.environment.new_context()
         try:
-            call = validated_call(self._definition.commands[job.command], job, reported)
-        except Exception as error:  # noqa: BLE001 - a validator can raise any exception
+            call = variables.run(validated_call, method, job, reported)
+        except Interrupted:
+            raise
+        except BaseException as error:  # noqa: BLE001 - a validator can raise any exception
             problem = str(error) if isinstance(error, RaftifyError) else describe_error(error)
             self._make_dead(job, f"it has run, but its result is invalid: {problem}")
             return WorkAnswer.ACCEPTED
