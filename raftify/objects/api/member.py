@@ -79,6 +79,7 @@ from raftify.objects.prefixes import (
     PAGE_PREFIX,
     POSITION_QUERY,
     RELAY_PREFIX,
+    WORK_PREFIX,
 )
 from raftify.objects.processes.queries import ChildQuery
 from raftify.objects.reads import Queries, ReadRunners, Reads, ThreadReadRunners
@@ -297,7 +298,14 @@ class MemberService:
         if data.startswith(CORRECTION_PREFIX):
             shape = self._raft.state_machine().shape
             return admit_correction(data, caller, shape, self._pipeline.correct, self._logger)
+        if data.startswith(WORK_PREFIX) and (pause := self._pipeline.scheduler.pending_pause):
+            return self._request_after(pause, data, caller)
         return self._pipeline.request(data, caller)
+
+    async def _request_after(self, pause: asyncio.Task[None], data: bytes, caller: Caller) -> bytes:
+        """Queue the request of a worker after `pause_jobs`, so that it gets no job before that."""
+        await asyncio.wait([pause])
+        return await self._pipeline.request(data, caller)
 
     def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
         """See `Service.stream`."""
