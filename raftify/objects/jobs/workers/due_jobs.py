@@ -15,8 +15,8 @@ stream also has a signal after `_IDLE_SECONDS`.
 
 Invariants:
 
-- Each count gives at most one signal for each due job. So a worker that cannot take a job does not
-  spin.
+- Each count gives at most one signal for each due job, and for each stream. A worker takes all jobs
+  that it can after one signal, so further ones would only cause requests without a result.
 - Without a waiting worker, nothing is counted. The work of a count does not depend on the number of
   the workers, and layer 1 limits the number of their streams.
 """
@@ -87,6 +87,8 @@ class DueJobs:
         self._waiters: dict[str, dict[asyncio.Future[None], None]] = {}
         #: The due jobs of the last count for which no worker has got a signal.
         self._unsignaled = Counter[str]()
+        #: The number of the counts so far.
+        self._counts = 0
         self._has_waiter = asyncio.Event()
         self._changed = asyncio.Event()
         #: An entry has added or removed a job since the start of the last count.
@@ -99,11 +101,13 @@ class DueJobs:
         if len(data) > len(DUE_JOBS_PREFIX) + MAX_NAME_BYTES:
             raise Rejected(f"the name of an effect has at most {MAX_NAME_BYTES} bytes")
         effect = data[len(DUE_JOBS_PREFIX) :].decode(errors="replace")
+        signaled_at = -1
         while not self._has_ended:
-            if self._unsignaled[effect]:
+            if self._unsignaled[effect] and signaled_at < self._counts:
                 self._unsignaled[effect] -= 1
             else:
                 await self._wait(effect)
+            signaled_at = self._counts
             yield b"due"
         raise NodeStopped("this member is stopping")
 
@@ -150,6 +154,7 @@ class DueJobs:
             count = await self._read(partial(_count_due, *self._clocks()))
         except RaftifyError:  # the next count tries again
             return self._interval
+        self._counts += 1
         self._unsignaled = count.due
         for effect, due in count.due.items():
             self._unsignaled[effect] = due - self._signal(effect, due)
