@@ -41,6 +41,7 @@ from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import (
     ConfigError,
     MalformedMessage,
+    OutcomeUnknown,
     PeerRejected,
     PermissionDenied,
     QuotaExceeded,
@@ -67,6 +68,7 @@ from raftify.objects.jobs.workers.requests import (
     ReportJob,
     ReturnJob,
     TakeJobs,
+    UndoTake,
     WorkAnswer,
     encode_work_request,
 )
@@ -289,15 +291,20 @@ class EffectWorker:
             while places.count_free() <= 0:
                 places.freed.clear()
                 await places.freed.wait()
-            taking = asyncio.create_task(self._take(places), name="raftify-take-jobs")
+            token = secrets.token_bytes(TOKEN_BYTES)
+            taking = asyncio.create_task(self._take(places, token), name="raftify-take-jobs")
             self._keep(taking)
             self._calls.add(taking)  # after a cancellation, this retrieves its exception
-            if not await asyncio.shield(taking):
-                return
+            try:
+                if not await asyncio.shield(taking):
+                    return
+            except OutcomeUnknown:
+                await self._send(places.effect.name, UndoTake(places.effect.name, token))
+                raise
 
-    async def _take(self, places: _EffectPlaces) -> bool:
+    async def _take(self, places: _EffectPlaces, token: bytes) -> bool:
         """Send one `TakeJobs`, and start the attempts. Return False if it has brought no job."""
-        request = self._new_request(places)
+        request = self._new_request(places, token)
         self._asks_for_suspect |= request.accepts_suspect
         try:
             response = await self._link.request(encode_work_request(request), self._link.timeout)
@@ -306,14 +313,14 @@ class EffectWorker:
                 self._asks_for_suspect = False
         claimed = decode_taken(response)
         for job in claimed.jobs:
-            taken = _TakenJob(job, claimed.context_of(job), request.token, self._loop.time())
+            taken = _TakenJob(job, claimed.context_of(job), token, self._loop.time())
             task = asyncio.create_task(self._attempt(places, taken), name="raftify-effect")
             places.taken[task] = taken
             task.add_done_callback(places.remove)
             self._keep(task)
         return bool(claimed.jobs)
 
-    def _new_request(self, places: _EffectPlaces) -> TakeJobs:
+    def _new_request(self, places: _EffectPlaces, token: bytes) -> TakeJobs:
         # Only the lease of an old attempt can have ended.
         before = self._loop.time() - self._ttl / 2
         running = [each.job.key for each in places.taken.values() if each.start < before]
@@ -322,7 +329,7 @@ class EffectWorker:
         )
         return TakeJobs(
             places.effect.name,
-            secrets.token_bytes(TOKEN_BYTES),
+            token,
             min(places.count_free(), MAX_TAKEN_JOBS),
             self._ttl,
             self._name,
@@ -337,11 +344,11 @@ class EffectWorker:
         """Run one taken job, and report its outcome or return it."""
         job = taken.job
         if self._is_stopping:
-            await self._send(job, ReturnJob(*taken.proof, has_begun=False))
+            await self._send(job.effect, ReturnJob(*taken.proof, has_begun=False))
         elif mismatch := places.effect._method.describe_stored(job.effect_call):
             self._warn(job.effect, "returns jobs of another release", f"a job {mismatch}")
             returned = ReturnJob(*taken.proof, has_begun=False, mismatch=f"it {mismatch}")
-            await self._send(job, returned)
+            await self._send(job.effect, returned)
             await asyncio.sleep(_TAKE_DELAY)  # the place stays in use, which limits such writes
         else:
             call = asyncio.create_task(places.runs.attempt(job, taken.context))
@@ -371,27 +378,27 @@ class EffectWorker:
             await self._report(taken, call.result())
         else:
             await settle(call)
-            await self._send(taken.job, ReturnJob(*taken.proof))
+            await self._send(taken.job.effect, ReturnJob(*taken.proof))
 
     async def _renew(self, taken: _TakenJob) -> None:
         """Renew the lease of a job. Return when this worker has lost the job."""
         while True:
             await asyncio.sleep(self._ttl / _RENEWALS)
-            if await self._send(taken.job, RenewJob(*taken.proof)) is WorkAnswer.LOST:
+            if await self._send(taken.job.effect, RenewJob(*taken.proof)) is WorkAnswer.LOST:
                 return
 
     async def _report(self, taken: _TakenJob, end: EndEffect) -> None:
         job = taken.job
         call = end.call and self._definition.commands[job.command].with_version(end.call)
         report = ReportJob(*taken.proof, call, short_line(end.error), end.is_fatal, end.place)
-        while (answer := await self._send(job, report)) is WorkAnswer.NO_SPACE:
+        while (answer := await self._send(job.effect, report)) is WorkAnswer.NO_SPACE:
             error = QuotaExceeded("the result does not fit into the storage quota")
             self._warn(job.effect, "cannot report a job, and tries again", error)
             await asyncio.sleep(self._ttl / _RENEWALS)
         if answer is WorkAnswer.LOST:
             self._warn_about_loss(job)
 
-    async def _send(self, job: JobRecord, request: JobRequest) -> WorkAnswer | None:
+    async def _send(self, effect: str, request: UndoTake | JobRequest) -> WorkAnswer | None:
         """Repeat `request` until the leader answers. Return None after a final error.
 
         A repeated report or return is answered with LOST if the first one has taken effect. So the
@@ -408,7 +415,7 @@ class EffectWorker:
             except RaftifyError as error:
                 if self._note_if_final(error):
                     return None
-                self._warn(job.effect, "cannot reach the leader for a job, and tries again", error)
+                self._warn(effect, "cannot reach the leader for a job, and tries again", error)
                 is_repeated = True
                 await asyncio.sleep(_RETRY_DELAY)
             else:
@@ -438,7 +445,7 @@ class EffectWorker:
 
 
 def decode_answer(response: bytes) -> WorkAnswer:
-    """Return the result of a `JobRequest`, or raise Rejected or MalformedMessage."""
+    """Return the result of each other request, or raise Rejected or MalformedMessage."""
     if is_failure(response):
         raise Rejected(failure_message(response))
     try:

@@ -5,7 +5,8 @@ A worker sends `TakeJobs`, and for each job that it gets `RenewJob` from time to
 delay the timers more than any other caller.
 
 They need no session. A repeated renewal, report or return changes nothing. If the response to
-`TakeJobs` is lost, its jobs return when their leases end.
+`TakeJobs` is lost, the worker sends `UndoTake`. Otherwise the leases of these jobs would end, and a
+job with `attempts=1` would fail without a call.
 
 A worker is an untrusted client. So it proves that it has a job with a *token*: random bytes that it
 chooses for each `TakeJobs`. The job stores only a hash of the token and of the caller's identity,
@@ -69,6 +70,13 @@ class TakeJobs(Struct, array_like=True, tag=True):
     accepts_suspect: bool = True
 
 
+class UndoTake(Struct, array_like=True, tag=True):
+    """Returns the jobs of a `TakeJobs` whose response is lost. Its result is a `WorkAnswer`."""
+
+    effect: str
+    token: _Token
+
+
 class JobRequest(Struct, array_like=True, tag=True):
     """The base of the requests for one taken job. Their result is a `WorkAnswer`."""
 
@@ -106,7 +114,7 @@ class ReturnJob(JobRequest):
 
 
 class WorkAnswer(Enum):
-    """The results of a `JobRequest`."""
+    """The results of `UndoTake`, and of a `JobRequest`."""
 
     ACCEPTED = b"accepted"
     #: The worker does not have the job, so nothing has changed.
@@ -115,11 +123,11 @@ class WorkAnswer(Enum):
     NO_SPACE = b"no space"
 
 
-WorkRequest = TakeJobs | RenewJob | ReportJob | ReturnJob
+WorkRequest = TakeJobs | UndoTake | RenewJob | ReportJob | ReturnJob
 _decode: Final = msgpack.Decoder(WorkRequest).decode
 
 
-def encode_work_request(request: TakeJobs | JobRequest) -> bytes:
+def encode_work_request(request: TakeJobs | UndoTake | JobRequest) -> bytes:
     return WORK_PREFIX + msgpack.encode(request)
 
 
@@ -131,7 +139,7 @@ def decode_work_request(data: bytes) -> WorkRequest:
         request: WorkRequest = _decode(data[len(WORK_PREFIX) :])
     except (MsgspecError, ValueError, RecursionError) as error:
         raise Rejected(f"invalid request of a worker: {error!s:.200}") from None
-    name = request.effect if isinstance(request, TakeJobs) else request.name
+    name = request.name if isinstance(request, JobRequest) else request.effect
     if len(name.encode()) > MAX_NAME_BYTES:
         raise Rejected(f"the name of a job or a function has at most {MAX_NAME_BYTES} bytes")
     return request

@@ -39,6 +39,7 @@ from raftify.objects.jobs.workers.requests import (
     ReportJob,
     ReturnJob,
     TakeJobs,
+    UndoTake,
     WorkAnswer,
     WorkRequest,
     holder_of,
@@ -56,6 +57,8 @@ _READ_JOBS: Final = 128
 _READ_BYTES: Final = 4 << 20
 #: It changes no further job after these bytes, because it writes each one to the log again.
 _CHANGED_BYTES: Final = 256 << 10
+#: One `UndoTake` reads at most this number of taken jobs. The leases end those that it misses.
+_SEARCHED_JOBS: Final = 1024
 #: A result may enlarge its job by these bytes without room in the quota. Otherwise a full quota
 #: would stop all workers, although the commands for their results can free space.
 _FREE_GROWTH: Final = 1024
@@ -116,6 +119,9 @@ class WorkTransaction:
         if isinstance(request, TakeJobs):
             outcome.result = self._take(request, holder, failure)
             may_be_idle = True
+        elif isinstance(request, UndoTake):
+            outcome.result = self._undo_take(request, holder).value
+            may_be_idle = False
         else:
             answer = self._change_job(request, holder, failure)
             outcome.result = answer.value
@@ -143,6 +149,24 @@ class WorkTransaction:
         taken = [self._leases.grant(job, holder, worker, request.ttl) for job in claimed.jobs]
         claimed.jobs = [*map(_for_worker, taken)]
         return msgpack.encode(claimed)
+
+    def _undo_take(self, request: UndoTake, holder: bytes) -> WorkAnswer:
+        jobs = self._attempts.jobs
+        if request.effect not in jobs.effects():
+            return WorkAnswer.LOST
+        names = (name for _, name in islice(jobs.taken([request.effect]), _SEARCHED_JOBS))
+        answer = WorkAnswer.LOST
+        read_bytes = 0
+        changed_bytes = 0
+        for job in filter(None, map(jobs.get, names)):
+            read_bytes += job.size
+            if job.lease is not None and job.lease.holder == holder:
+                changed_bytes += job.size
+                self._attempts.release(self._without_lease(job))
+                answer = WorkAnswer.ACCEPTED
+            if read_bytes > _READ_BYTES or changed_bytes > _CHANGED_BYTES:
+                break
+        return answer
 
     def _change_job(self, request: JobRequest, holder: bytes, failure: str) -> WorkAnswer:
         job = self._attempts.jobs.find(request.name, request.key)
