@@ -90,6 +90,12 @@ _UNREAD_SECONDS: Final = 10.0
 _RETURN_TIMEOUT: Final = 5.0
 #: Seconds for which a stop waits for the cancelled coroutines.
 _END_TIMEOUT: Final = 1.0
+#: Seconds after which a worker warns if calls whose attempts have ended still take all its places.
+_STUCK_SECONDS: Final = 10.0
+_STUCK: Final = (
+    "its calls still run after the end of their attempts, and take all places of its "
+    "`concurrency`: restart this process, and give each blocking call in the effect a timeout"
+)
 #: A repetition cannot help after these errors, so they end the worker.
 _FINAL_ERRORS: Final = (ConfigError, PeerRejected, PermissionDenied)
 _LOGGER: Final = line_logger(logging.getLogger("raftify"))
@@ -288,9 +294,7 @@ class EffectWorker:
     async def _take_while_due(self, places: _EffectPlaces) -> None:
         """Take jobs for each free place. Return when the leader has none for this worker."""
         while True:
-            while places.count_free() <= 0:
-                places.freed.clear()
-                await places.freed.wait()
+            await self._wait_for_place(places)
             token = secrets.token_bytes(TOKEN_BYTES)
             taking = asyncio.create_task(self._take(places, token), name="raftify-take-jobs")
             self._keep(taking)
@@ -301,6 +305,16 @@ class EffectWorker:
             except OutcomeUnknown:
                 await self._send(places.effect.name, UndoTake(places.effect.name, token))
                 raise
+
+    async def _wait_for_place(self, places: _EffectPlaces) -> None:
+        """Wait until `concurrency` allows a further job. Warn if only ended attempts prevent it."""
+        while places.count_free() <= 0:
+            places.freed.clear()
+            try:
+                async with asyncio.timeout(None if places.taken else _STUCK_SECONDS):
+                    await places.freed.wait()
+            except TimeoutError:
+                self._warn(places.effect.name, "takes no further job", _STUCK)
 
     async def _take(self, places: _EffectPlaces, token: bytes) -> bool:
         """Send one `TakeJobs`, and start the attempts. Return False if it has brought no job."""
