@@ -234,6 +234,7 @@ class LmdbRecords:
         They count for its resident size until the file is mapped again, although the system can
         drop them at any time. A tool that reads a large file once calls this now and then.
         """
+        self._wait_for_sync()  # a sync fails while LMDB replaces the map
         with self._lock, self._errors("map", StorageError):
             assert not any(reader.is_open for reader in self._readers)
             self._environment.set_mapsize(self._environment.info()["map_size"])
