@@ -57,7 +57,7 @@ class ExportSummary:
     """Describes an export.
 
     Attributes:
-        time: of the last transaction, in UTC.
+        time: of the last entry, in UTC. An idle leader also writes entries, for its clocks.
         tables: the number of rows of each SQL table that has the records of a `Table`.
         renamed: a sentence for each table or column that does not have its usual name.
     """

@@ -55,7 +55,7 @@ def open_backup(state: type[S], path: str | os.PathLike[str], /) -> BackupReader
         shop = open_backup(Shop, "shop.backup").state  # in a notebook
 
     Fields, tables, indexes and queries work as in a read, but without a time limit. In a query,
-    `context().now` is the time of the last change in the backup. No timer or effect runs.
+    `context().now` is the time of the last entry in the backup. No timer or effect runs.
 
     The call copies the records into the temporary directory (`TMPDIR`), and blocks until then. If
     the backup is of an earlier release, it runs the migrations and builds the indexes on that copy.

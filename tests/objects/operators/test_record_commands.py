@@ -14,7 +14,7 @@ from typing import Annotated, Any
 from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr, field_validator
+from pydantic import AfterValidator, BaseModel, Field, SecretStr, field_validator
 
 from raftify import Index, Locks, State, StoredAs, Table, index
 from raftify.cli.main import main
@@ -162,6 +162,35 @@ def test_the_class_checks_the_value_before_the_question(
     before = desk.site.records()
     assert problem in desk.put(changed(desk.get(), **fields), code=1, yes=False)
     assert desk.site.records() == before
+
+
+class Voucher(BaseModel):
+    code: Annotated[str, AfterValidator(str.upper)]
+    cents: Annotated[int, AfterValidator(lambda euros: 100 * euros)]
+    prefix: str = ""
+
+    def model_post_init(self, _context: object) -> None:
+        self.prefix = self.code[0]
+
+
+class Kiosk(State):
+    vouchers: Table[int, Voucher]
+
+
+def test_a_value_must_have_the_form_that_the_validators_give_it(desk: Desk) -> None:
+    desk.site = Site(Kiosk)
+    desk.site.edit(lambda kiosk: kiosk.vouchers.update({1: Voucher(code="a1", cents=2)}))
+    at = "--table=vouchers", "--at=1"
+    document = desk.get(*at)
+    for code, problem in (("a2", "code: the class would change it to"), ("B2", "prefix: the")):
+        assert f"vouchers.{problem}" in desk.put(changed(document, code=code), code=1)
+    inserted = changed(document, code="a2") | {"key": 2, "etag": ""}
+    assert 'change it to "A2"' in desk.put(inserted, code=1)
+    desk.put(changed(document, code="B2", prefix="B", cents=250))
+    assert desk.get(*at)["value"] == {"code": "B2", "cents": 250, "prefix": "B"}
+    # The program itself assigns another form, so an operator may do so, too.
+    desk.site.edit(lambda kiosk: setattr(kiosk.vouchers[1], "prefix", "used"))
+    desk.put(changed(desk.get(*at), prefix="lost"))
 
 
 def test_an_omitted_field_does_not_get_its_default(desk: Desk) -> None:

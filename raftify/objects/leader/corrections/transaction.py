@@ -37,6 +37,7 @@ from raftify.objects.leader.corrections.messages import (
     etag_of,
     place_of_record,
 )
+from raftify.objects.leader.corrections.validation import validate
 from raftify.objects.state.bases.locks import LOCK_FIELDS
 from raftify.objects.state.context import Context, Interrupted
 from raftify.objects.state.definition import Definition
@@ -44,9 +45,7 @@ from raftify.objects.state.tables.kept import KeptCodec
 from raftify.objects.state.tables.table import Table
 from raftify.objects.state.transaction import TRANSACTION_BYTES, CommandOutcome, StateTransaction
 from raftify.objects.store.records import Reader
-from raftify.objects.values.codec import Codec
 from raftify.objects.values.forms.basic import Mismatch
-from raftify.objects.values.forms.classes import Purpose
 from raftify.objects.values.json.records import FieldJson
 from raftify.objects.values.methods import describe_error, encode_failure
 from raftify.objects.values.shape import Field, Shape
@@ -108,7 +107,7 @@ class _CorrectionTransaction(StateTransaction):
         try:
             data = FieldJson(field.stored_name, layout).parse_value(text, old)
             value = field.codec.decode(data)
-            _validate(field, value)
+            validate(field, value, old)
         except (ConfigError, MalformedMessage) as error:
             self.fail(str(error))
         except Mismatch as error:
@@ -161,17 +160,3 @@ def _key_of(field: Field, correction: Correction) -> object:
     if field.key.pack(key) != correction.key:
         raise MalformedMessage(f"the key of {correction.field} has an invalid encoding")
     return key
-
-
-def _validate(field: Field, value: object) -> None:
-    """Run the limits and validators of an argument with the hint of `field`, or raise Mismatch."""
-    try:
-        form = Codec(field.codec.hint, field.codec.place, Purpose.ARGUMENT).form
-    except ConfigError as error:
-        raise Mismatch(
-            f"the class cannot check it, because it cannot be an argument ({error}). Change the "
-            "record with a command"
-        ) from None
-    if field.default is not None:
-        form.allow_default(field.codec.decode(field.default))
-    form.read(form.write(value, 0), 0)
