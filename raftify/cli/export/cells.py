@@ -15,7 +15,8 @@ example, `Decimal("12.50")` is the cell (12.5, "12.50"), and 5 is (5, None).
 Invariants:
 
 - `Cell.exact` is None only if `Cell.value` is exact. A time in UTC and a secret count as exact.
-- A `Decimal` always has `exact`, so that `decimal_sum` of that column omits no record.
+- Each number in a column for `Decimal` has `exact`, also the float in `Decimal | float`. So
+  `decimal_sum` of that column omits no record.
 """
 
 from __future__ import annotations
@@ -58,6 +59,12 @@ def sql_type(json_type: JsonType) -> str:
     return types.pop() if len(types) == 1 else ""
 
 
+def is_for_decimals(json_type: JsonType) -> bool:
+    """Return True if a type is `Decimal`, or a union that names it."""
+    is_union = json_type.kind == "union"
+    return json_type.kind == "Decimal" or (is_union and ":Decimal" in json_type.members)
+
+
 def cell_of(json_type: JsonType, plain: Any) -> Cell:
     """Return the cell for plain data. Raise Mismatch or OverBudget if that is invalid."""
     kind = type(plain)
@@ -72,6 +79,7 @@ def cell_of(json_type: JsonType, plain: Any) -> Cell:
         return Cell(bytes(plain.data))
     if member.kind in ("int", "float") and wire_of(plain) in member.wires:
         value, is_exact = _sql_number(ANY.read(plain, 0), is_real=member.kind == "float")
+        is_exact &= not is_for_decimals(json_type)
     else:
         writer = _SqlWriter()
         shown = writer.write(json_type, plain)

@@ -8,7 +8,7 @@ Invariants:
 - The file appears completely or not at all, and only its owner can read it.
 - Only `--overwrite` replaces a file, and only an SQLite file. So a wrong order of the arguments
   cannot destroy a backup.
-- The temporary files end with the command, also after SIGTERM.
+- The temporary files end with the command, also after SIGTERM or the end of the terminal.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import asyncio
 import os
 import signal
 import sqlite3
+import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -44,7 +45,7 @@ _MAGIC: Final = b"SQLite format 3\0"
 def export(arguments: argparse.Namespace) -> None:
     path: Path = arguments.file
     _check_target(path, overwrite=arguments.overwrite)
-    with _stopped_by_sigterm(), _partial_file(path) as partial:
+    with _stopped_by_signals(), _partial_file(path) as partial:
         with _open_copy(arguments) as replica:
             summary = _write(partial, replica)
         _check_target(path, overwrite=arguments.overwrite)  # it can have appeared meanwhile
@@ -78,12 +79,17 @@ def _is_database(path: Path) -> bool:
 
 
 @contextmanager
-def _stopped_by_sigterm() -> Iterator[None]:
-    """Let SIGTERM raise KeyboardInterrupt, so that the copies of the private data are deleted."""
+def _stopped_by_signals() -> Iterator[None]:
+    """Let SIGTERM and SIGHUP raise KeyboardInterrupt, so that the private copies are deleted."""
+    numbers = [signal.SIGTERM]
+    # Windows has no SIGHUP, and `nohup` must keep its effect.
+    if sys.platform != "win32" and signal.getsignal(signal.SIGHUP) is signal.SIG_DFL:
+        numbers.append(signal.SIGHUP)
     with ExitStack() as stack:
         with suppress(ValueError):  # only the main thread can have a handler
-            earlier = signal.signal(signal.SIGTERM, signal.default_int_handler)
-            stack.callback(signal.signal, signal.SIGTERM, earlier)
+            for number in numbers:
+                earlier = signal.signal(number, signal.default_int_handler)
+                stack.callback(signal.signal, number, earlier)
         yield
 
 

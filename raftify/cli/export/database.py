@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from raftify.cli.export.cells import Cell, SqlValue, cell_of, sql_type
+from raftify.cli.export.cells import Cell, SqlValue, cell_of, is_for_decimals, sql_type
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.objects.state.bases.locks import LOCK_FIELDS
 from raftify.objects.store.records import after_prefix, field_prefix
@@ -37,7 +37,7 @@ from raftify.objects.values.codec import unpack
 from raftify.objects.values.forms.basic import ANY, Mismatch
 from raftify.objects.values.forms.budget import OverBudget
 from raftify.objects.values.forms.classes import EXTRA, MISSING
-from raftify.objects.values.json.model import ANY_TYPE, EXTRA_TYPE, JsonType, describe_type
+from raftify.objects.values.json.model import EXTRA_TYPE, JsonType, describe_type
 from raftify.objects.values.json.records import FieldJson
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 from raftify.objects.values.shape import Shape
@@ -225,8 +225,7 @@ class _SqlTable:
         self._database.execute(f"CREATE INDEX {_quoted(index)} ON {table} ({keys})")
         # A query for the exact sum must also work if the table is empty.
         for column in self._columns:
-            is_decimal = column.type.kind == "Decimal" or ":Decimal" in column.type.members
-            if is_decimal and column.type is not ANY_TYPE:
+            if is_for_decimals(column.type):
                 self._add_companion(column)
 
     def insert(self, batch: _Batch) -> None:
@@ -273,6 +272,11 @@ class _SqlTable:
                 summary.renamed.append(
                     f"in {self.name}, the column for the {column.origin} `{column.wanted}` is "
                     f"named {column.name}"
+                )
+            if column.companion not in ("", f"{column.name}_exact"):
+                summary.renamed.append(
+                    f"in {self.name}, the column for the exact values of {column.name} is named "
+                    f"{column.companion}"
                 )
             names = self.name, column.name, column.companion or None, self._stored_name
             row = *names, column.origin, column.wanted, describe_type(column.type)
