@@ -18,6 +18,7 @@ from raftify import CommandFailed, EffectFailure, State, Table, command, context
 from raftify.errors import UnsupportedCommand
 from raftify.objects.state.definition import definition_of
 from raftify.objects.tracing.spans import MAX_DEPTH, Providers, decode_context, encode_context
+from tests.objects.locks.depot import Depot, client_of, use
 from tests.objects.spans import Spans
 from tests.support.states import Members, all_records, replicated
 
@@ -119,6 +120,16 @@ async def test_a_repetition_on_the_next_leader_stays_in_its_trace(
     members.cluster.network.isolate(leader.name)
     assert await call == 2
     assert spans.paths() == ["call Post.note", *["call Post.note > command Post.note"] * 2]
+
+
+@replicated(Depot, 1, invariants=False)
+async def test_only_the_request_and_the_release_of_a_lock_have_spans(
+    members: Members, spans: Spans
+) -> None:
+    async with client_of(members) as client:
+        await asyncio.gather(*(use(client.lock("a", ttl=0.5), 1) for _ in range(2)))
+    names = {path.rpartition(".")[2] for path in spans.paths()}
+    assert names == {"raftify_request_lock", "raftify_release_lock"}
 
 
 @replicated(Post)

@@ -70,6 +70,14 @@ _STATE_ENTRY: Final = re.compile(
 )
 #: The key of the depth in the context of OpenTelemetry.
 _DEPTH_KEY: Final = "raftify-depth"
+#: The ends of the labels that get no spans. A lock repeats these calls for as long as it is held or
+#: awaited, so the trace of its request would never end.
+_UNTRACED: Final = (
+    ".raftify_renew_locks",
+    ".raftify_interrupted_locks",
+    ".raftify_lock_turn",
+    ".raftify_pass_expired",
+)
 #: The `SpanKind` of each role.
 _KINDS: Final = {
     "call": "CLIENT",
@@ -231,7 +239,7 @@ def may_trace(call: bytes = b"") -> bool:
 def start_span(
     role: _Role, label: str, call: bytes | None = None, **attributes: str | int
 ) -> OpenSpan | None:
-    """Start a span, or return None if the program has no tracer provider.
+    """Start a span, or return None if the program has no tracer provider, or `label` gets none.
 
     Args:
         call: the encoded call that has the parent. With None, the parent is the current span.
@@ -239,7 +247,7 @@ def start_span(
     """
     span = None
     with logging_errors():
-        if (provider := Providers.find()) is not None:
+        if (provider := Providers.find()) is not None and not label.endswith(_UNTRACED):
             values = {f"raftify.{name}": value for name, value in attributes.items()}
             span = _start(provider, role, label, call, values)
     return span
