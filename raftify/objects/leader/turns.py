@@ -1,4 +1,4 @@
-"""Turns: decides the order of requests and steps, so that slow timers cannot starve the callers.
+"""Turns: decides the order of requests and steps, so that slow work cannot starve the callers.
 
 One executor runs the requests of callers and the steps of jobs. A batch can end before its last
 request, so the steps and the requests alternate at its beginning. That is not enough if timers are
@@ -17,11 +17,16 @@ Timers and a hanging command (`pauses.py`) must not delay one call together. So 
 after a command has hung, and such a command is paused for the first half of the rest after a step.
 The one that was slow waits longer than the other one, so they cannot starve each other.
 
+A holder would lose its lock if the renewal waited behind a long queue of commands. So when the
+first request has waited for 0.1 s, the queued renewals pass all others. They get a separate batch,
+because a slow command in the same batch would delay their results.
+
 Invariants:
 
 - The runs of timers and the claims keep their order, so a claim follows the runs of the last one.
 - Between two slow steps, each request that has waited for the first one is executed.
 - Requests that arrive after a slow step do not prolong the rest, so callers cannot starve timers.
+- The bytes and the frequency of the renewals that pass are limited, so they cannot starve others.
 """
 
 from __future__ import annotations
@@ -33,6 +38,8 @@ from collections.abc import Callable
 from typing import Final
 
 from raftify.objects.leader.executor import Request
+from raftify.objects.leader.pauses import session_and_command
+from raftify.objects.state.bases.locks import Locks
 
 #: A step is slow if its batch has taken more than these seconds.
 _SLOW_SECONDS: Final = 0.1
@@ -41,6 +48,13 @@ _REST_SHARE: Final = 0.25
 _MAX_REST: Final = 5.0
 #: The longest rest after a command has hung, in seconds. It must end before that command's pause.
 _MAX_REST_AFTER_COMMAND: Final = 1.0
+#: Renewals pass if the first request has waited for these seconds, and at most once in this time.
+_BACKLOG_SECONDS: Final = 0.1
+#: No further renewal passes after these bytes. They are sufficient for about 200 clients.
+_RENEWAL_BYTES: Final = 16 << 10
+_RENEWAL: Final = Locks.raftify_renew_locks.__name__
+#: The name of a renewal's command is within this number of bytes at the start of its request.
+_NAME_END: Final = 128
 
 #: A request or a step, with the future of its result.
 QueuedCall = tuple[asyncio.Future[bytes], Request]
@@ -69,6 +83,8 @@ class Turns:
         self._rest: asyncio.TimerHandle | None = None
         #: The end of the last slow step, on the clock of `Request.monotonic`.
         self._slow_end = -math.inf
+        #: The time of the last search for renewals, on the same clock.
+        self._last_search = -math.inf
 
     def close(self) -> None:
         if self._rest is not None:
@@ -79,6 +95,29 @@ class Turns:
         if self._rest is None:
             return bool(self._steps)
         return not all(map(_waits_for_rest, self._steps))
+
+    def take_renewals(self, queue: deque[QueuedCall], now: float) -> list[QueuedCall]:
+        """Remove the renewals of locks that pass the other requests in `queue`, and return them.
+
+        Args:
+            now: on the clock of `Request.monotonic`.
+        """
+        if not queue or now - max(queue[0][1].monotonic, self._last_search) < _BACKLOG_SECONDS:
+            return []
+        self._last_search = now
+        renewals: list[QueuedCall] = []
+        others: list[QueuedCall] = []
+        size = 0
+        for call in queue:
+            future, request = call
+            if size < _RENEWAL_BYTES and _is_renewal(request) and not future.done():
+                renewals.append(call)
+                size += len(request.data)
+            else:
+                others.append(call)
+        queue.clear()
+        queue.extend(others)
+        return renewals
 
     def add_steps(self, calls: list[QueuedCall]) -> list[QueuedCall]:
         """Return the next batch: the requests `calls`, and the steps that have their turn."""
@@ -120,6 +159,12 @@ class Turns:
     def _end_rest(self) -> None:
         self._rest = None
         self._on_ready()
+
+
+def _is_renewal(request: Request) -> bool:
+    # Optimized: the search for the name avoids decoding each queued request.
+    has_name = _RENEWAL.encode() in request.data[:_NAME_END]
+    return has_name and session_and_command(request)[1] == _RENEWAL
 
 
 def _waits_for_rest(call: QueuedCall) -> bool:
