@@ -60,6 +60,8 @@ _POLL_INTERVAL: Final = 0.5
 #: A waiter reads its place after these seconds at the latest. Its watch can be on a member that has
 #: lost the leader.
 _READ_PERIOD: Final = 5.0
+#: A fence that the leader always refuses, because no lock has an empty name.
+_NO_HOLDER: Final = fence_header("", 0)
 
 
 class LockCaller(Protocol):
@@ -92,14 +94,14 @@ class HeldLock(Lease, Generic[S]):
     """A lock that this process holds; see `Client.lock`. It is renewed automatically.
 
     Its calls take effect only while the lock is held. It has the options of the node or client
-    whose `lock` has created it.
+    whose `lock` has created it, except for `stale`: a write must not be based on an old value.
     """
 
     def __init__(
         self, caller: LockCaller, what: str, own: OwnLock, validity: LeaseValidity
     ) -> None:
         super().__init__(own.backend, what, own, validity)
-        self._caller = caller._with_fence(fence_header(*own.key))
+        self._caller = caller.with_options(stale=False)._with_fence(fence_header(*own.key))
         #: The object that is renewed: this one, or the original of a copy from `with_options`.
         self._origin: Lease = self
 
@@ -115,8 +117,13 @@ class HeldLock(Lease, Generic[S]):
             LeaseLost: the lock was lost or released. The command had no effect, and `lost` is set.
             Exception: see `Client.call`.
         """
+        caller = self._caller
+        if self._origin._releasing is not None:
+            # The record remains after a failed release. The call is still sent, because an
+            # idempotency key can have a result.
+            caller = caller._with_fence(_NO_HOLDER)
         try:
-            return await self._caller.call(command, *args, **kwargs)
+            return await caller.call(command, *args, **kwargs)
         except LeaseLost:
             self._origin._end()
             raise

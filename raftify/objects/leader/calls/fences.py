@@ -6,7 +6,8 @@ the lock, and the first one does not know that when it continues. So each of its
 holder (`state/bases/locks.py`) in the view of the command, directly before the command runs.
 
 For example, token 7 holds "import", and freezes. Token 9 deletes the expired record of 7. A later
-call with the fence ("import", 7) gets LeaseLost.
+call with the fence ("import", 7) gets LeaseLost. So does a call whose record is from before a
+recovery.
 
 A fence has no secret, because it only restricts a call that its sender could also make without it.
 
@@ -27,11 +28,11 @@ from typing import Final
 from raftify.errors import LeaseLost
 from raftify.objects.jobs.idempotency import run_with_key
 from raftify.objects.prefixes import FENCE_PREFIX, KEY_PREFIX
-from raftify.objects.state.bases.locks import LOCK_TABLE, Locks
+from raftify.objects.state.bases.locks import LOCK_TABLE, LockRecord, Locks
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import CommandOutcome, run_command
-from raftify.objects.store.records import MAX_KEY_BYTES, Reader
+from raftify.objects.store.records import MAX_KEY_BYTES, Reader, read_head
 from raftify.objects.values.methods import encode_failure
 
 #: Follows `FENCE_PREFIX`: the token, and the number of the bytes of the name. The name follows.
@@ -78,7 +79,10 @@ def _is_held(definition: Definition, view: Reader, fence: tuple[str, int]) -> bo
     field = definition.fields[LOCK_TABLE]
     assert field.key is not None
     key = field.prefix + field.key.pack(fence)
-    return len(key) <= MAX_KEY_BYTES and view.get(key) is not None
+    if len(key) > MAX_KEY_BYTES or (stored := view.get(key)) is None:
+        return False
+    record: LockRecord = field.codec.decode(stored)
+    return record.recoveries == read_head(view).recoveries
 
 
 def _refuse(_: Definition, _view: Reader, _call: bytes, _context: Context) -> CommandOutcome:

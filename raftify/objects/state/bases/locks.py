@@ -16,13 +16,17 @@ renewal. If that value has changed, the record is *interrupted*: the next comman
 gives it a whole new TTL. A holder that reads this state can therefore rely on its lock for one more
 TTL, however long the pause takes.
 
+A recovery or a restore can lose data that a holder has read. So a record also stores the
+`Head.recoveries` of its request. If that value has changed, the record is *obsolete*: its client
+has lost the lock, and the others wait only until its deadline.
+
 Each client can send these commands with any arguments. A request has a random secret, and its
 record stores the hash. Only the secret renews or releases that record.
 
 Invariants:
 
 - A new record has a higher token than all others, so a holder stays the holder until its record is
-  deleted.
+  deleted or obsolete.
 - Without its secret, these commands delete a record only after its deadline, and never while it is
   interrupted.
 - Only a request enlarges the data. All other commands work when the quota is reached.
@@ -75,6 +79,7 @@ class LockRecord(NamedTuple):
         process: its host name and process id.
         deadline: in seconds of `context().elapsed`.
         paused: `Head.paused` when the deadline was set.
+        recoveries: `Head.recoveries` at its request.
         proof: the hash of its secret.
     """
 
@@ -82,6 +87,7 @@ class LockRecord(NamedTuple):
     ttl: float
     deadline: float
     paused: float
+    recoveries: int
     proof: bytes
 
 
@@ -164,23 +170,27 @@ class Locks(State):
         clock = _LockClock(self)
         _continue_search(self, clock)
         token = context().revision
-        record = LockRecord(process, ttl, clock.now + ttl, clock.paused, _proof_of(secret))
+        deadline = clock.now + ttl
+        proof = _proof_of(secret)
+        record = LockRecord(process, ttl, deadline, clock.paused, clock.recoveries, proof)
         self.raftify_locks[name, token] = record
         return _pass_expired(self, name, token, clock)
 
     @command
     def raftify_pass_expired(self, name: str, token: int) -> LockTurn | None:
-        """Delete the expired records before a contender. Return None if it does not exist."""
-        if (name, token) not in self.raftify_locks:
+        """Delete the expired records before a contender. Return None if it has ended."""
+        clock = _LockClock(self)
+        if _current_record(self, (name, token), clock) is None:
             return None
-        return _pass_expired(self, name, token, _LockClock(self))
+        return _pass_expired(self, name, token, clock)
 
     @query
     def raftify_lock_turn(self, name: str, token: int) -> LockTurn | None:
-        """Return the place of a contender, or None if it does not exist."""
-        if (name, token) not in self.raftify_locks:
+        """Return the place of a contender, or None if it has ended."""
+        clock = _LockClock(self)
+        if _current_record(self, (name, token), clock) is None:
             return None
-        return _turn_of(self, name, token, _LockClock(self))
+        return _turn_of(self, name, token, clock)
 
     @command(raises=(ConfigError,))
     def raftify_renew_locks(self, contenders: list[tuple[LockKey, bytes]]) -> list[int]:
@@ -189,7 +199,7 @@ class Locks(State):
         clock = _LockClock(self)
         tokens = []
         for key, secret in contenders:
-            record = self.raftify_locks.get(key)
+            record = _current_record(self, key, clock)
             if record is not None and record.proof == _proof_of(secret):
                 self.raftify_locks[key] = clock.renewed(record)
                 tokens.append(key[1])
@@ -200,14 +210,14 @@ class Locks(State):
         """Return the tokens of the contenders that exist, or None unless all are interrupted."""
         _check_batch(len(keys))
         clock = _LockClock(self)
-        records = {key: self.raftify_locks[key] for key in keys if key in self.raftify_locks}
+        records = {key: record for key in keys if (record := _current_record(self, key, clock))}
         if not all(map(clock.is_interrupted, records.values())):
             return None
         return [token for _, token in records]
 
     @command
     def raftify_release_lock(self, name: str, token: int | None, secret: bytes) -> bool:
-        """Delete the contender with this secret. Return False if there is none.
+        """Delete the contender with this secret. Return False if it has already ended.
 
         Args:
             token: None if the client has got no response. Its record is then one of the last.
@@ -220,7 +230,7 @@ class Locks(State):
         for key, record in candidates:
             if record.proof == proof:
                 del self.raftify_locks[key]
-                return True
+                return not _LockClock(self).is_obsolete(record)
         return False
 
 
@@ -281,7 +291,12 @@ class _LockClock:
 
     def __init__(self, state: Locks) -> None:
         self.now = _elapsed()
-        self.paused = read_head(state._raftify_transaction.view).paused
+        head = read_head(state._raftify_transaction.view)
+        self.paused = head.paused
+        self.recoveries = head.recoveries
+
+    def is_obsolete(self, record: LockRecord) -> bool:
+        return record.recoveries != self.recoveries
 
     def is_interrupted(self, record: LockRecord) -> bool:
         return record.paused != self.paused
@@ -292,6 +307,12 @@ class _LockClock:
 
     def renewed(self, record: LockRecord) -> LockRecord:
         return record._replace(deadline=self.now + record.ttl, paused=self.paused)
+
+
+def _current_record(state: Locks, key: LockKey, clock: _LockClock) -> LockRecord | None:
+    """Return the record of a contender, or None if it is deleted or obsolete."""
+    record = state.raftify_locks.get(key)
+    return None if record is None or clock.is_obsolete(record) else record
 
 
 def _examine(state: Locks, key: LockKey, record: LockRecord, clock: _LockClock) -> bool:
