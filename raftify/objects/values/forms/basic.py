@@ -86,6 +86,8 @@ _CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 #: validator that depends on the time or on the release could otherwise keep a stored job from
 #: running.
 IS_STORED: Final = ContextVar("raftify.is_stored", default=False)
+#: True while the arguments of a call from JSON are read. Their constructors have not run yet.
+IS_FROM_JSON: Final = ContextVar("raftify.is_from_json", default=False)
 #: While `values/limits.py` examines a record, this gets each violation with its form and its plain
 #: data. If it returns True, `write` continues.
 TOLERATES: Final = ContextVar["Callable[[Form, Violation, Any], bool] | None"](
@@ -780,6 +782,19 @@ class LimitedForm(Form):
 
     def unwrap(self) -> Form:
         return self._inner.unwrap()
+
+
+class ModelLimitsForm(LimitedForm):
+    """Checks the limits of a field of a pydantic class.
+
+    A value from JSON is still the input of the validators, which can strip or clamp it. So pydantic
+    checks its limits, at their place among the validators.
+    """
+
+    def read(self, plain: Any, depth: int) -> Any:
+        if IS_FROM_JSON.get():
+            return self._inner.read(plain, depth)
+        return super().read(plain, depth)
 
 
 class MergedLimitsForm(LimitedForm):

@@ -35,7 +35,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Hashable, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
@@ -43,7 +43,7 @@ from dataclasses import dataclass, fields
 from datetime import tzinfo
 from enum import Enum
 from functools import cached_property
-from inspect import get_annotations
+from inspect import Parameter, get_annotations
 from logging import Logger
 from types import MappingProxyType, MemberDescriptorType
 from typing import Any, Final
@@ -54,6 +54,7 @@ from raftify.errors import ConfigError
 from raftify.errors.arguments import signature_of
 from raftify.objects.values.forms.aliases import class_name
 from raftify.objects.values.forms.basic import (
+    IS_FROM_JSON,
     IS_STORED,
     MAX_INT,
     MIN_INT,
@@ -111,9 +112,6 @@ class Difference(Enum):
     OMITTED = 3
 
 
-#: True while the arguments of a call from JSON are read.
-IS_FROM_JSON: Final = ContextVar("raftify.is_from_json", default=False)
-
 #: Collects each difference in a call or a result, with its stored name. The first difference in a
 #: call creates the set, so that a call of the same release pays nothing. Each transaction has a new
 #: context, and so begins without a set.
@@ -145,7 +143,7 @@ class Attribute:
 class FieldsForm(Form):
     """The form of the arguments of a call.
 
-    A subclass supports a kind of class with `take_apart`, `build` and `validate`.
+    A subclass supports a kind of class with `take_apart`, `build`, `validate` and `create`.
     """
 
     kind = "class"
@@ -161,6 +159,8 @@ class FieldsForm(Form):
         self.has_read_other_fields = False
         #: `read` calls `validate`. This is True only for arguments.
         self.validates = False
+        #: `read` calls `create` for a call from JSON. This is True only for arguments.
+        self.has_constructor = False
 
     def define(self, attributes: list[Attribute]) -> None:
         """Set the fields. This follows `__init__`, because a field can refer to this form."""
@@ -206,6 +206,10 @@ class FieldsForm(Form):
 
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         """Run the validators of the class on `values`, and return the instance that they give."""
+
+    def create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        """Return the instance that the constructor gives for the fields in the JSON of a call."""
+        return self.validate(values, plain)
 
     def needs_from_json(self, attribute: Attribute) -> bool:
         """Return True if the JSON of an argument must have this field."""
@@ -266,9 +270,12 @@ class FieldsForm(Form):
                 raise error.inside(f".{name}") from None
         if not is_complete or len(plain) != len(values):
             self._check_unknown(plain, is_complete=is_complete)
+        if self.has_constructor and IS_FROM_JSON.get():
+            try:
+                return self.create(values, plain)
+            except Exception as error:  # noqa: BLE001 - a validator can raise any
+                raise Violation(f"{self.label} does not accept its fields: {error}") from None
         if self.validates and not IS_STORED.get():
-            if IS_FROM_JSON.get():
-                return self._create(values, plain)
             try:
                 self.validate(values if self._has_immutable_fields else deepcopy(values), plain)
             except Exception as error:  # noqa: BLE001 - a validator can raise any
@@ -278,22 +285,20 @@ class FieldsForm(Form):
                 ) from None
         return self.build(values, plain)
 
-    def _create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
-        """Return the instance that the constructor gives for the fields of a call from JSON."""
-        try:
-            return self.validate(values, plain)
-        except Exception as error:  # noqa: BLE001 - a validator can raise any
-            raise Violation(f"{self.label} does not accept its fields: {error}") from None
-
     def _read_missing(self, name: str, values: dict[str, Any]) -> None:
         """Put the default of a field that the map lacks into `values`, or raise Mismatch."""
         attribute = self._by_name[name]
         if budget := BUDGET.get():
             budget.spend_values(1)
+        if type(self) is FieldsForm and attribute.factory and IS_FROM_JSON.get():
+            # The constructors of a parameter's default have run, and a second run could change it.
+            default = attribute.factory()
+            values[name] = default if attribute.is_optional else deepcopy(default)
+            return
         # The default of an optional parameter is a sentinel, which no release sends.
         if not attribute.is_optional:
             self._note(Difference.MISSING, [attribute.stored_name])
-        if self.validates and IS_FROM_JSON.get():
+        if self.has_constructor and IS_FROM_JSON.get():
             return  # the constructor gives the default
         if attribute.default is not MISSING:
             values[name] = attribute.form.read(attribute.default, 0)
@@ -375,6 +380,7 @@ class NamedTupleForm(FieldsForm):
     def __init__(self, owner: Any, purpose: Purpose) -> None:
         super().__init__(owner, purpose)
         self.types = (owner,)
+        self.has_constructor = purpose is Purpose.ARGUMENT
 
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
@@ -386,6 +392,9 @@ class NamedTupleForm(FieldsForm):
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         return tuple.__new__(self.owner, values.values())
+
+    def create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        return self.owner(**values)
 
 
 class DataclassForm(FieldsForm):
@@ -403,6 +412,7 @@ class DataclassForm(FieldsForm):
         self._set: Callable[..., None] = setattr if owner.__setattr__ is _set else _set
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
         self._check = ModelCheck(owner)
+        self.has_constructor = purpose is Purpose.ARGUMENT
         if purpose is Purpose.RECORD:
             _check_class_attributes(owner.__mro__, owner.__dataclass_fields__)
 
@@ -411,11 +421,12 @@ class DataclassForm(FieldsForm):
         #: The fields, and the other slots, whose values `write` refuses.
         self._readable = [*self._by_name, *_slots_of(self.owner) - self._names]
         if self.purpose is Purpose.ARGUMENT:
-            self._parameters = signature_of(self.owner).parameters.keys()
+            self._parameters = signature_of(self.owner).parameters
             # `validate` runs `__post_init__` by calling the constructor. That is impossible with an
             # `InitVar`, whose value is not stored.
-            can_create = hasattr(self.owner, "__post_init__") and self._parameters <= self._names
-            self.validates = self._is_pydantic or can_create
+            takes_fields = self._parameters.keys() <= self._names
+            has_checks = hasattr(self.owner, "__post_init__") and takes_fields
+            self.validates = self._is_pydantic or has_checks
 
     def take_apart(self, value: Any) -> dict[str, Any]:
         values: dict[str, Any] = getattr(value, "__dict__", {})
@@ -439,18 +450,44 @@ class DataclassForm(FieldsForm):
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         if self._is_pydantic:
             given = [a.name for a in self.attributes if not _has_default(a, plain)]
-            instance = self._check.run({name: values[name] for name in given}, {})
+            return self._check.run({name: values[name] for name in given}, {})
+        return self.owner(**{name: values[name] for name in self._parameters})
+
+    def create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        given = {name: item for name, item in values.items() if name not in self._computed}
+        if self._is_pydantic:
+            instance = self._check.run(given, {})
         else:
-            instance = self.owner(**{n: values[n] for n in self._parameters if n in values})
-        if self._computed and IS_FROM_JSON.get():
-            # A caller in Python could also assign such a field after the constructor.
-            for name in values.keys() & self._computed:
-                _set(instance, name, values[name])
+            given = _constructor_arguments(self._parameters, given)
+            instance = self.owner(**given)
+        # A caller in Python could also assign the other fields after the constructor.
+        for name in values.keys() - given.keys():
+            _set(instance, name, values[name])
         return instance
 
     def needs_from_json(self, attribute: Attribute) -> bool:
-        is_computed = self.validates and attribute.name in self._computed
-        return not is_computed and super().needs_from_json(attribute)
+        return attribute.name not in self._computed and super().needs_from_json(attribute)
+
+    def _read_missing(self, name: str, values: dict[str, Any]) -> None:
+        # The constructor computes a field without a default, so omitting it resets nothing.
+        is_computed = name in self._computed and self._by_name[name].factory is None
+        if not (is_computed and IS_FROM_JSON.get()):
+            super()._read_missing(name, values)
+
+
+def _constructor_arguments(
+    parameters: Mapping[str, Parameter], values: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the `values` that a constructor takes. Raise TypeError if it needs another one."""
+    takes_all = False
+    for name, each in parameters.items():
+        if each.kind is each.VAR_KEYWORD:
+            takes_all = True
+        elif name not in values and each.default is each.empty and each.kind != each.VAR_POSITIONAL:
+            raise TypeError(
+                f"its constructor needs `{name}`: make it a field, or give it a default"
+            )
+    return {name: item for name, item in values.items() if takes_all or name in parameters}
 
 
 class ModelForm(FieldsForm):
@@ -472,6 +509,7 @@ class ModelForm(FieldsForm):
         self._check = ModelCheck(owner)
         self._private = private if owner.__private_attributes__ else None
         self.validates = purpose is Purpose.ARGUMENT
+        self.has_constructor = self.validates
         if purpose is Purpose.RECORD:
             # pydantic checks the attributes of its models, but not those of their other bases.
             mixins = [b for b in owner.__mro__ if not hasattr(b, "__pydantic_root_model__")]

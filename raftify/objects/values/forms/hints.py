@@ -211,7 +211,9 @@ class FormBuilder:
             and (checks := checks_in(hint, notes, place))
         ):
             return CheckedForm(form, limits, checks)
-        return LimitedForm(form, limits) if limits and self._checks_limits else form
+        if not (limits and self._checks_limits):
+            return form
+        return LimitedForm(form, limits) if needs_checks else basic.ModelLimitsForm(form, limits)
 
     def _single(self, hint: Any, place: str) -> Form:
         """Return the form of a hint that is not a union."""

@@ -35,7 +35,6 @@ from raftify.objects.values.forms.classes import (
     IGNORABLE,
     MISSING,
     UNSET,
-    FieldsForm,
     TypedDictForm,
     listed,
 )
@@ -346,16 +345,13 @@ class JsonReader:
 
 
 def _complete_argument(json_type: JsonType, plain: dict[Any, Any]) -> None:
-    """Add the defaults of the parameters, and `IGNORABLE`, as a caller in Python does.
+    """Add `IGNORABLE`, as a caller in Python does.
 
-    An omitted field of an object stays missing. So the leader can keep its default from replacing a
-    stored value (`state/tables/callers.py`). The leader also runs each default factory, so a
-    repeated call has the same bytes.
+    An omitted field or parameter stays missing. So the leader can keep the default of a field from
+    replacing a stored value (`state/tables/callers.py`). The leader also runs each default factory,
+    so a repeated call has the same bytes.
     """
     with_default = [each for each in json_type.fields.values() if each.default is not MISSING]
-    if type(json_type.form) is FieldsForm:  # the map with all arguments
-        for each in with_default:
-            plain.setdefault(each.stored_name, each.default)
     given = [each for each in with_default if each.stored_name in plain]
     same = [each.stored_name for each in given if plain[each.stored_name] == each.default]
     if json_type.has_extra and not plain[EXTRA]:
