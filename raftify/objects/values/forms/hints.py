@@ -72,6 +72,7 @@ from raftify.objects.values.forms.pydantic_types import (
     RecordForm,
     check_supported,
     checks_in,
+    customizes_json,
     is_encoded_text,
     pydantic_name,
     record_checks_in,
@@ -123,6 +124,8 @@ class FormBuilder:
         self._checks_limits = checks_limits or purpose is Purpose.ARGUMENT
         #: True if a hint has a limit such as `Field(ge=0)`, even if the forms do not check it.
         self.has_limits = False
+        #: True if a hint of a result has a serializer of pydantic, or a similar setting.
+        self.has_serializers = False
         #: The forms of all classes in the hints.
         self.classes: list[FieldsForm] = []
         #: The same forms by their class and its type arguments, which need not be hashable.
@@ -160,6 +163,8 @@ class FormBuilder:
             if (option, notes) in options[:position]:
                 continue
             check_supported(option, notes, place, is_argument=self.purpose is Purpose.ARGUMENT)
+            if self.purpose is Purpose.RESULT and customizes_json(option, notes):
+                self.has_serializers = True
             if get_origin(option) is Literal:
                 for value in get_args(option):
                     literals.setdefault(type(value), []).append(value)

@@ -30,12 +30,12 @@ import re
 import sys
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from binascii import hexlify, unhexlify
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from copy import copy
 from datetime import date, datetime
 from decimal import Decimal
-from functools import cached_property
+from functools import cached_property, partial
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
@@ -105,6 +105,14 @@ _BYTES_SETTINGS: Final[dict[str | None, TextEncoding]] = {
     "base64": TextEncoding("base64url", urlsafe_b64encode, urlsafe_b64decode),
     "hex": TextEncoding("lower-case hex", hexlify, unhexlify),
 }
+#: The settings and the decorators of a class that change its JSON.
+_JSON_SETTINGS: Final = (
+    "json_encoders",
+    "ser_json_temporal",
+    "ser_json_timedelta",
+    "serialize_by_alias",
+)
+_JSON_DECORATORS: Final = ("computed_fields", "field_serializers", "model_serializers")
 _EXTRA: Final = "__pydantic_extra__"
 
 
@@ -155,6 +163,27 @@ def with_encoding(form: Form, notes: tuple[Any, ...], setting: str | None) -> Fo
     encoded = copy(form)
     encoded.encoding = encoding
     return encoded
+
+
+def customizes_json(hint: Any, notes: tuple[Any, ...]) -> bool:
+    """Return True if a class or its metadata tells pydantic to write other JSON than the usual."""
+    if any(pydantic_name(type(note)).endswith("Serializer") for note in notes):
+        return True
+    kind = get_origin(hint) or hint
+    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+    if any(map(config.get, _JSON_SETTINGS)):
+        return True
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    if any(getattr(decorators, name, None) for name in _JSON_DECORATORS):
+        return True
+    fields = [*getattr(kind, "__pydantic_fields__", {}).values(), *notes]
+    return any(getattr(each, name, None) for each in fields for name in ("exclude", "exclude_if"))
+
+
+def dump_with_pydantic(hint: Any) -> Callable[[Any], bytes]:
+    """Return the function with which pydantic writes the JSON of a value."""
+    # The text of a warning has the value, which can be private.
+    return partial(sys.modules["pydantic"].TypeAdapter(hint).dump_json, warnings=False)
 
 
 def check_supported(hint: Any, notes: tuple[Any, ...], place: str, *, is_argument: bool) -> None:

@@ -8,12 +8,15 @@ so the same limits, validators and idempotency keys apply. For example:
     ...
     deposit.show_result(method.decode_result(result))     # '"112.50"'
 
+A class can tell pydantic how to write it, for example to exclude the hash of a password. Only
+pydantic can follow such instructions, so it writes each result whose hint has one.
+
 Creating a `MethodJson` walks all types of the method, so keep it. It can be used by any thread.
 
 Invariants:
 
 - No constructor and no validator runs here. They run when the method's arguments are decoded,
-  within its time limit.
+  within its time limit. A serializer of a result does run here.
 - The work for a text is limited like that for the bytes of a call (`forms/budget.py`). It can still
   take seconds, so a large text must not be converted on the event loop.
 - An error names the argument, and never contains its value.
@@ -21,7 +24,10 @@ Invariants:
 
 from __future__ import annotations
 
+import json
+from collections.abc import Callable
 from contextlib import suppress
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from msgspec import MsgspecError, Raw, defstruct
@@ -30,9 +36,10 @@ from msgspec.structs import asdict
 
 from raftify.errors import ConfigError
 from raftify.objects.values.codec import Codec, unpack
-from raftify.objects.values.forms.basic import ANY, Form, Mismatch
+from raftify.objects.values.forms.basic import ANY, Mismatch
 from raftify.objects.values.forms.budget import MAX_VALUES, OverBudget
 from raftify.objects.values.forms.classes import MISSING, Purpose
+from raftify.objects.values.forms.pydantic_types import dump_with_pydantic
 from raftify.objects.values.json.model import describe_type, type_of_form
 from raftify.objects.values.json.reader import JsonReader
 from raftify.objects.values.json.text import Json, dump_json, has_more_values, parse_json
@@ -63,8 +70,8 @@ class MethodJson:
     def __init__(self, method: Method) -> None:
         self._method = method
         self._arguments = type_of_form(method.arguments)
-        self._result_form = Codec(method.returns, method.label, Purpose.RESULT).form
-        self._result = type_of_form(self._result_form)
+        self._result_codec = Codec(method.returns, method.label, Purpose.RESULT)
+        self._result = type_of_form(self._result_codec.form)
 
     def parameters(self) -> list[Parameter]:
         """Describe the parameters, in their order."""
@@ -78,7 +85,8 @@ class MethodJson:
 
     def returns(self) -> str:
         """Describe the type of the result."""
-        return describe_type(self._result)
+        note = " with serializers" if self._result_codec.has_serializers else ""
+        return describe_type(self._result) + note
 
     def encode_call(self, arguments: str | bytes) -> bytes:
         """Return the bytes of the call, like `Method.encode_request`.
@@ -121,21 +129,36 @@ class MethodJson:
         """Return the JSON text of a value that `Method.decode_result` has returned.
 
         Raises:
-            TypeError: the value would not return unchanged from JSON.
+            TypeError: the value would not return unchanged from JSON, or a serializer fails.
         """
+        problem = f"the result of {self._method.label} has no JSON form"
         try:
-            plain = self._result_form.write(value, 0)
-            return dump_json(JsonWriter(uses_marks=False).write(self._result, plain))
+            # This also precedes pydantic, which would write a NaN as null, for example.
+            plain = self._result_codec.form.write(value, 0)
+            shown = JsonWriter(uses_marks=False).write(self._result, plain)
         except Mismatch as error:
-            place = f"the result of {self._method.label} has no JSON form: result"
-            raise TypeError(error.at(place)) from None
+            raise TypeError(error.at(f"{problem}: result")) from None
+        if not self._result_codec.has_serializers:
+            return dump_json(shown)
+        try:
+            return self._serialize(value).decode()
+        except Exception as error:  # noqa: BLE001 - a serializer can raise any
+            raise TypeError(
+                f"{problem}: its hint has a serializer, and pydantic raised "
+                f"{type(error).__name__}. Try `TypeAdapter(hint).dump_json` with such a result"
+            ) from None
+
+    @cached_property
+    def _serialize(self) -> Callable[[object], bytes]:
+        return dump_with_pydantic(self._result_codec.hint)
 
 
 def show_exception(error: BaseException) -> dict[str, Json]:
     """Return "args" and "attributes" of a declared exception, as a value for `dump_json`.
 
     `Method.decode_result` has raised `error`. This does not fail, because the caller must learn the
-    class of the exception in any case: a value without an exact form has a mark.
+    class of the exception in any case: a value without an exact form has a mark, and a value whose
+    serializer fails is null.
     """
     args, attributes = values_of_exception(error)
     return {
@@ -144,7 +167,11 @@ def show_exception(error: BaseException) -> dict[str, Json]:
     }
 
 
-def _show_attribute(form: Form, data: bytes) -> Json:
-    if form is ANY:
+def _show_attribute(codec: Codec | None, data: bytes) -> Json:
+    if codec is None or codec.form is ANY:
         return write_untyped(unpack(data))
-    return JsonWriter(uses_marks=True).write(type_of_form(form), unpack(data))
+    if not codec.has_serializers:
+        return JsonWriter(uses_marks=True).write(type_of_form(codec.form), unpack(data))
+    with suppress(Exception):
+        return json.loads(dump_with_pydantic(codec.hint)(codec.decode(data)))
+    return None
