@@ -21,7 +21,13 @@ from msgspec import to_builtins
 from raftify.cli.objects.tables import needs_state_class
 from raftify.cli.options import open_client
 from raftify.cli.output import print_json
-from raftify.errors import ConfigError, MalformedMessage, NodeStopped, OutcomeUnknown
+from raftify.errors import (
+    ConfigError,
+    MalformedMessage,
+    NodeStopped,
+    OutcomeUnknown,
+    ProposalTooLarge,
+)
 from raftify.errors.text import printable
 from raftify.objects.api.json_calls import JsonCommands, read_json, read_methods
 from raftify.objects.leader.calls.json_calls import (
@@ -30,6 +36,7 @@ from raftify.objects.leader.calls.json_calls import (
     ParameterDescription,
     unknown_method,
 )
+from raftify.objects.values.json.calls import describe_size
 from raftify.raft.client import RaftServiceClient
 
 #: The exit codes after an exception in the `raises` of the method, and after an unknown outcome.
@@ -65,10 +72,14 @@ async def _run(
     text: str = arguments.json_arguments
     if text == "-":
         text = sys.stdin.buffer.read().decode(errors="surrogateescape")
-    if not method.is_command:
-        return await read_json(client, method.name, text, arguments.timeout)
-    commands = JsonCommands(client, is_administrator=method.is_internal)
-    return await commands.call(method.name, text, arguments.idempotency_key, arguments.timeout)
+    try:
+        if not method.is_command:
+            return await read_json(client, method.name, text, arguments.timeout)
+        commands = JsonCommands(client, is_administrator=method.is_internal)
+        return await commands.call(method.name, text, arguments.idempotency_key, arguments.timeout)
+    except ProposalTooLarge as error:
+        names = [each.name for each in method.parameters]
+        raise ConfigError(f"{error}. {describe_size(text, names)}") from None
 
 
 def _print_answer(answer: JsonAnswer, *, raw: bool) -> int:

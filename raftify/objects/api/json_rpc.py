@@ -18,7 +18,8 @@ cannot say whether the call had an effect, because gRPC uses the same codes for 
 
 Invariants:
 
-- This module does not parse the JSON, and runs no code of the class. It runs on the event loop.
+- This module creates no value from the JSON, and runs no code of the class. It runs on the event
+  loop.
 - A command has the name and the role of its client, and never the rights of this member.
 - `had_no_effect` is set only if the class of the error proves it.
 - The metadata of an error fits into the 8 KiB that gRPC clients accept by default.
@@ -42,6 +43,7 @@ from raftify.objects.api import state_service_pb2 as pb
 from raftify.objects.api.json_calls import JsonCommands, read_json, read_methods
 from raftify.objects.leader.calls.json_calls import JsonAnswer, find_method
 from raftify.objects.state.definition import Definition
+from raftify.objects.values.json.calls import describe_size
 from raftify.raft.api.raft import Raft
 from raftify.raft.transport.services import (
     GrpcCall,
@@ -111,15 +113,16 @@ class JsonService:
 
     async def call(self, call: GrpcCall, data: bytes) -> bytes:
         request: pb.CallRequest = decode_protobuf(pb.CallRequest, data, max_fields=_MAX_FIELDS)
-        if len(data) + _OVERHEAD_BYTES > self._config.max_proposal_bytes:
-            raise ProposalTooLarge(
-                f"the request has {len(data):,} bytes with its `arguments`, but "
-                f"Config.max_proposal_bytes allows {self._config.max_proposal_bytes:,}"
-            )
         try:
             method = find_method(self._definition, request.name)
         except UnsupportedCommand as error:
             raise _status_of_error(error, StatusCode.NOT_FOUND, is_write=False) from None
+        if len(data) + _OVERHEAD_BYTES > self._config.max_proposal_bytes:
+            raise ProposalTooLarge(
+                f"the request has {len(data):,} bytes, but Config.max_proposal_bytes allows "
+                f"{self._config.max_proposal_bytes:,}. "
+                + describe_size(request.arguments, method.parameters)
+            )
         timeout = call.timeout(self._config.proposal_timeout)
         if method.kind == "command":
             answer = await self._run_command(call, request, timeout)

@@ -25,14 +25,10 @@ Invariants:
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import cached_property
 from typing import Final, NamedTuple
-
-from msgspec import MsgspecError, Raw, defstruct
-from msgspec.json import decode
-from msgspec.structs import asdict
 
 from raftify.errors import ConfigError
 from raftify.objects.values.codec import Codec, unpack
@@ -42,7 +38,14 @@ from raftify.objects.values.forms.classes import MISSING, Purpose
 from raftify.objects.values.forms.pydantic_types import dump_with_pydantic
 from raftify.objects.values.json.model import describe_type, type_of_form
 from raftify.objects.values.json.reader import JsonReader
-from raftify.objects.values.json.text import Json, dump_json, has_more_values, parse_json
+from raftify.objects.values.json.text import (
+    Json,
+    dump_json,
+    has_more_values,
+    invalid_field,
+    longest_field,
+    parse_json,
+)
 from raftify.objects.values.json.writer import JsonWriter, write_untyped
 from raftify.objects.values.methods import Method, values_of_exception
 
@@ -102,7 +105,7 @@ class MethodJson:
             try:
                 plain = self._read_arguments(text or b"{}")
             except OverBudget as error:
-                raise Mismatch(str(error)).inside(self._largest_argument(text)) from None
+                raise _in_argument(error, longest_field(text, self._arguments.fields)) from None
             except RecursionError:
                 raise Mismatch("the JSON has too many levels") from None
         except Mismatch as error:
@@ -114,16 +117,12 @@ class MethodJson:
             raise OverBudget(
                 f"a call can have at most {MAX_VALUES:,} items and fields: split it into several"
             )
-        plain: dict[object, object] = JsonReader(_MAX_STEPS).read(self._arguments, parse_json(text))
+        try:
+            value = parse_json(text)
+        except Mismatch as error:
+            raise _in_argument(error, invalid_field(text, self._arguments.fields)) from None
+        plain: dict[object, object] = JsonReader(_MAX_STEPS).read(self._arguments, value)
         return plain
-
-    def _largest_argument(self, text: bytes) -> str:
-        """Return the path of the argument with the longest text, or "". This builds no value."""
-        fields = [(name, Raw, Raw()) for name in self._arguments.fields]
-        with suppress(MsgspecError, ValueError, RecursionError):
-            texts = asdict(decode(text, type=defstruct("Arguments", fields)))
-            return "." + max(texts, key=lambda name: len(texts[name]))
-        return ""
 
     def show_result(self, value: object) -> str:
         """Return the JSON text of a value that `Method.decode_result` has returned.
@@ -151,6 +150,21 @@ class MethodJson:
     @cached_property
     def _serialize(self) -> Callable[[object], bytes]:
         return dump_with_pydantic(self._result_codec.hint)
+
+
+def _in_argument(error: Exception, name: str) -> Mismatch:
+    return Mismatch(str(error)).inside(f".{name}" if name else "")
+
+
+def describe_size(arguments: str, names: Collection[str]) -> str:
+    """Return a sentence about the largest argument, for the error of a request that is too large.
+
+    This can run on the event loop, so it does not search a text with more items than a call allows.
+    """
+    text = arguments.encode(errors="surrogatepass")
+    name = longest_field(text, names) if sum(map(text.count, b",[{")) <= MAX_VALUES else ""
+    subject = f"The largest argument is `{name}`" if name else "The arguments are too large"
+    return f"{subject}: split the call into several"
 
 
 def show_exception(error: BaseException) -> dict[str, Json]:

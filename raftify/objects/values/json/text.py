@@ -17,9 +17,16 @@ Invariants:
 from __future__ import annotations
 
 import json
+import re
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any, Final, NoReturn, TypeAlias
+
+from msgspec import MsgspecError, Raw, defstruct
+from msgspec.json import decode
+from msgspec.structs import astuple
 
 from raftify.objects.values.forms.basic import MAX_DEPTH, Mismatch
 
@@ -30,6 +37,10 @@ Json: TypeAlias = Any
 MARK: Final = "$raftify"
 #: The digits of a number. The time to convert them is quadratic, and Python refuses 4,300.
 MAX_DIGITS: Final = 4000
+
+#: The text in front of the value of a field, and the text that can follow the value.
+_FIELD_START: Final = re.compile(r'\s*+[{,]\s*+"(\w++)"\s*+:\s*+')
+_FIELD_END: Final = re.compile(r"\s*+[,}]")
 
 _NAMES: Final[dict[type, str]] = {
     type(None): "null",
@@ -61,6 +72,40 @@ def parse_json(text: str | bytes) -> Json:
         raise Mismatch(f"the text is not valid JSON ({error.msg}: {place})") from None
     except RecursionError:
         raise Mismatch(f"the JSON has more than {MAX_DEPTH} levels") from None
+
+
+def invalid_field(text: bytes, names: Collection[str]) -> str:
+    """Return the one of `names` in whose value `parse_json` has failed for an object, or ""."""
+    try:
+        valid = text.decode()
+    except UnicodeDecodeError as error:
+        valid = text[: error.start].decode()
+    position = 0
+    for _ in names:
+        start = _FIELD_START.match(valid, position)
+        if start is None or start[1] not in names:
+            break
+        try:
+            _, position = _DECODER.raw_decode(valid, start.end())
+        except (json.JSONDecodeError, RecursionError):
+            return start[1]
+        if not _FIELD_END.match(valid, position):
+            return start[1]
+    return ""
+
+
+def longest_field(text: bytes, names: Collection[str]) -> str:
+    """Return the one of `names` whose value has most of an object's text, or "".
+
+    This builds no value.
+    """
+    with suppress(MsgspecError, ValueError, RecursionError):
+        fields = defstruct("Fields", [(name, Raw, Raw()) for name in names])
+        sizes = dict(zip(names, map(len, astuple(decode(text, type=fields))), strict=True))
+        # An unknown field can have the most.
+        if 2 * sum(sizes.values()) > len(text):
+            return max(sizes, key=sizes.__getitem__)
+    return ""
 
 
 def has_more_values(text: bytes, limit: int) -> bool:
