@@ -2,9 +2,9 @@
 
 A gRPC server cannot get new methods after its start, but a program adds its gRPC services to a node
 that already runs. These methods also need the roles and limits of the node's own RPCs. So the
-server has a `GrpcRouter` from the start, which looks up each call in a table that `serve` sets and
-clears. An HTTP gateway runs the same methods through `admit` and `call`. A second router, with a
-fixed table, serves the health checks.
+server has a `GrpcRouter` from the start, which looks up each call in a table. `serve` adds methods
+to it, and removes them. An HTTP gateway runs the same methods through `admit` and `call`. A second
+router, with a fixed table, serves the health checks.
 
 For example, a client calls "/etcdserverpb.KV/Put". `admit` checks that the caller may read, and
 counts the call in the budget. The budget limits the calls and the bytes of each caller
@@ -12,11 +12,11 @@ counts the call in the budget. The budget limits the calls and the bytes of each
 So `call` first reserves bytes. Then it reads the request, and runs the `GrpcMethod`. The method
 calls `check_writer`, writes, and returns the encoded response.
 
-`serve` is a context manager. When its `async with` statement ends, the router refuses new calls,
-gives the running short calls `Config.request_timeout` to finish, and then cancels all calls. If the
-node stops earlier, all calls are cancelled at once. Refused and cancelled calls get the status
-UNAVAILABLE, and so do calls before `serve`. While `serve` runs, an unknown method gets
-UNIMPLEMENTED. A cancelled write may still take effect.
+`serve` is a context manager. When its `async with` statement ends, the router refuses new calls of
+its methods, gives their running short calls `Config.request_timeout` to finish, and then cancels
+their calls. If the node stops earlier, all calls are cancelled at once. Refused and cancelled calls
+get the status UNAVAILABLE, and so do calls before the first `serve`. While any `serve` runs, an
+unknown method gets UNIMPLEMENTED. A cancelled write may still take effect.
 
 Invariants:
 
@@ -228,10 +228,13 @@ class GrpcRouter(grpc.GenericRpcHandler):
         self._calls: dict[asyncio.Task[object], ClientCall] = {}
         #: The running unary calls whose method was started, by their task.
         self._unary_calls: dict[asyncio.Task[object], GrpcCall] = {}
-        #: Is set when the last running call has ended.
+        #: The key in `_methods` of each running call. It is "" for a call without a method.
+        self._keys: dict[asyncio.Task[object], str] = {}
+        #: The running calls whose method was removed. `_idle` is set when the last one has ended.
+        self._ending: set[asyncio.Task[object]] = set()
         self._idle = asyncio.Event()
-        #: True while `serve` waits for the short calls at its end.
-        self._is_draining = False
+        #: The keys of the methods for whose short calls `serve` waits at its end.
+        self._draining: set[str] = set()
 
     def check_writer(self, call: GrpcCall) -> Caller:
         """Return the caller, for `Raft.request`. Raise PermissionDenied unless it may propose."""
@@ -247,40 +250,62 @@ class GrpcRouter(grpc.GenericRpcHandler):
         """Serve `methods` while the `async with` statement runs.
 
         At its end, new calls are refused before they have an effect. Running short calls get
-        `Config.request_timeout` to finish. Then all calls are cancelled.
+        `Config.request_timeout` to finish. Then all calls are cancelled. Several statements can run
+        at the same time, and the end of one has no effect on the methods of the others.
 
         Args:
             methods: by "/package.Service/Method", or by "/package.Service" for its other methods.
             gateway: the address of `serve_gateway`. The log and `status` warn if it is insecure.
 
         Raises:
-            ConfigError: `serve` is running already, or `gateway` needs a protection.
+            ConfigError: the node has one of the methods or a gateway already, or `gateway` needs a
+                protection.
         """
-        if self._methods:
-            raise ConfigError("this node has further services already: add them only once")
+        keys = {*methods}
+        if taken := keys.intersection(self._methods):
+            raise ConfigError(f"this node serves {min(taken)} already: add it only once")
+        if gateway and self.gateway:
+            raise ConfigError("this node has a gateway already: add it only once")
         if gateway and (warning := check_protected(self.config, [gateway])):
             self._logger.warning("%s", warning)
         if gateway:  # so that the node can disconnect clients of the gateway that do not read
             self._servicer.ports.add(Address.parse(gateway).port)
-        self._methods, self.gateway = methods, gateway
+            self.gateway = gateway
+        self._methods = {**self._methods, **methods}
         try:
             yield
         finally:
             try:
-                self._is_draining = True
-                if short := [task for task, call in self._calls.items() if not call.is_long]:
+                self._draining |= keys
+                if short := [
+                    task for task in self._calls_of(keys) if not self._calls[task].is_long
+                ]:
                     await asyncio.wait(short, timeout=self.config.request_timeout)
             finally:
-                self._is_draining = False
-                await self.close()
+                self._draining -= keys
+                if gateway:
+                    self.gateway = None
+                await self._remove(keys)
 
     async def close(self) -> None:
         """End all calls with UNAVAILABLE."""
-        self._methods, self.gateway = {}, None
-        while self._calls:
+        self.gateway = None
+        await self._remove({*self._methods})
+
+    def _calls_of(self, keys: set[str]) -> list[asyncio.Task[object]]:
+        """Return the calls of these methods. A call without a method ends with the last method."""
+        if keys.issuperset(self._methods):
+            return [*self._calls]
+        return [task for task, key in self._keys.items() if key in keys]
+
+    async def _remove(self, keys: set[str]) -> None:
+        """Remove these methods, and end their calls with UNAVAILABLE."""
+        self._ending.update(self._calls_of(keys))
+        self._methods = {key: each for key, each in self._methods.items() if key not in keys}
+        while self._ending:
             self._idle.clear()
-            for number, task in enumerate([*self._calls], 1):
-                if task in self._calls:
+            for number, task in enumerate([*self._ending], 1):
+                if task in self._ending:
                     task.cancel()
                 if not number % CANCEL_STEP:
                     await asyncio.sleep(0)
@@ -298,13 +323,16 @@ class GrpcRouter(grpc.GenericRpcHandler):
             RaftifyError: the call is refused or interrupted, or the block has raised this error.
             StatusError: the block has raised this error, or an unexpected exception.
         """
-        task, method = asyncio.current_task(), self._find(path)
+        task = asyncio.current_task()
         assert task is not None
+        key = self._key_of(path)
+        method = self._methods.get(key)
         kind: CallKind = "call" if method is None or method.is_short else "long"
         is_interrupted_write = False
         try:
             with self._admit(context, kind) as self._calls[task]:
-                if self._is_draining or not self._methods:
+                self._keys[task] = key
+                if key in self._draining or self._draining.issuperset(self._methods):
                     raise _not_started(context)  # noqa: TRY301
                 try:
                     yield
@@ -313,9 +341,9 @@ class GrpcRouter(grpc.GenericRpcHandler):
                     is_interrupted_write = unary is not None and unary.is_write
                     raise
         except asyncio.CancelledError:
-            if self._methods:
+            if task not in self._ending:
                 raise
-            task.uncancel()  # `close` has cancelled the call
+            task.uncancel()  # `_remove` has cancelled the call
             raise NodeStopped("this node is stopping") from None
         except (RaftifyError, StatusError) as error:
             if is_interrupted_write:
@@ -331,8 +359,10 @@ class GrpcRouter(grpc.GenericRpcHandler):
             raise StatusError(StatusCode.INTERNAL, message) from None
         finally:
             self._calls.pop(task, None)
+            self._keys.pop(task, None)
             self._unary_calls.pop(task, None)
-            if not self._calls:
+            self._ending.discard(task)
+            if not self._ending:
                 self._idle.set()
 
     async def call(
@@ -340,12 +370,13 @@ class GrpcRouter(grpc.GenericRpcHandler):
     ) -> bytes | None:
         """Run a method inside `admit`. Return its response, or None after a stream."""
         method = self._find(path)
-        if not self._methods:  # `close` has not cancelled this call yet
+        task = asyncio.current_task()
+        assert task is not None
+        if task in self._ending:  # `_remove` has not cancelled this call yet
             raise _not_started(context)
         if method is None:
             raise StatusError(StatusCode.UNIMPLEMENTED, f"raftify does not support {path!r:.200}")
-        task = asyncio.current_task()
-        assert task is not None
+        self._keys[task] = self._key_of(path)  # `admit` may not have had the path
         counted = self._calls[task]
         if method.is_short:
             await counted.reserve()
@@ -359,7 +390,14 @@ class GrpcRouter(grpc.GenericRpcHandler):
         return response
 
     def _find(self, path: str) -> GrpcMethod | None:
-        return self._methods.get(path) or self._methods.get(path.rpartition("/")[0])
+        return self._methods.get(self._key_of(path))
+
+    def _key_of(self, path: str) -> str:
+        """Return the key in `_methods` for `path`, or ""."""
+        if path in self._methods:
+            return path
+        service = path.rpartition("/")[0]
+        return service if service in self._methods else ""
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Return the handler for a new call, or None to leave it to others. gRPC calls this."""
