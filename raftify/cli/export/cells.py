@@ -72,8 +72,10 @@ def cell_of(json_type: JsonType, plain: Any) -> Cell:
         return Cell(plain)
     if kind is int and json_type.kind == "int" and plain in _INTEGERS:
         return Cell(plain)
+    if kind is float and json_type.kind == "float" and not math.isnan(plain):
+        return Cell(plain)
     member = json_type
-    if selected := json_type.member_for(plain):
+    if json_type.members and (selected := json_type.member_for(plain)):
         member = json_type.members[selected[0]]
     if member.kind == "bytearray" and wire_of(plain) in member.wires:
         return Cell(bytes(plain.data))

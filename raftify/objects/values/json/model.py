@@ -104,6 +104,8 @@ class JsonType:
     is_array: bool = False
     is_root: bool = False
     wires: tuple[object, ...] = field(init=False)
+    #: The key of the member without a tag for each wire that `member_for` has found.
+    _untagged: dict[object, str] = field(init=False, default_factory=dict)
 
     def __post_init__(self) -> None:
         self.wires = (list,) if self.is_fixed_tuple else _wires_of(self.kind)
@@ -114,9 +116,13 @@ class JsonType:
         if isinstance(wire, bytes):
             tag = wire.decode(errors="replace")
             return (tag, plain[1]) if tag in self.members else None
-        untagged = [n for n, m in self.members.items() if n[:1] == ":" and wire in m.wires]
-        # An `int` is valid for `Decimal`, but belongs to `float` if the union has both.
-        return (max(untagged), plain) if untagged else None
+        if wire not in self._untagged:
+            names = [n for n, m in self.members.items() if n[:1] == ":" and wire in m.wires]
+            if not names:
+                return None
+            # An `int` is valid for `Decimal`, but belongs to `float` if the union has both.
+            self._untagged[wire] = max(names)
+        return self._untagged[wire], plain
 
 
 def _wires_of(kind: str) -> tuple[object, ...]:

@@ -124,7 +124,7 @@ def has_more_values(text: bytes, limit: int) -> bool:
 
 def dump_json(value: Json) -> str:
     """Return the text of a value that the writer has returned, without spaces."""
-    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
+    return _ENCODER.encode(value)
 
 
 def marked(mark: str, value: Json) -> Json:
@@ -176,6 +176,7 @@ def _fraction(text: str) -> Json:
     return Decimal(text) if len(text) <= MAX_DIGITS and len(exponent) < 10 else _TOO_LONG
 
 
+_ENCODER: Final = json.JSONEncoder(ensure_ascii=False, check_circular=False, separators=(",", ":"))
 _DECODER: Final = json.JSONDecoder(
     object_pairs_hook=_object,
     parse_int=_integer,

@@ -24,6 +24,8 @@ Invariants:
 
 from __future__ import annotations
 
+import math
+from functools import cached_property
 from typing import Any, Final
 
 from raftify.objects.values.forms.basic import Mismatch, deeper, pack, split_pairs, wire_of
@@ -60,14 +62,19 @@ class JsonWriter:
 
     def __init__(self, *, uses_marks: bool) -> None:
         self._uses_marks = uses_marks
-        self._reader = JsonReader(needs_all_fields=not uses_marks)
         self._default_values = 0
+
+    @cached_property
+    def _reader(self) -> JsonReader:
+        return JsonReader(needs_all_fields=not self._uses_marks)
 
     def write(self, json_type: JsonType, plain: Any, depth: int = 0) -> Json:
         """Return the JSON for `plain`. Raise Mismatch or OverBudget for invalid data."""
         kind = json_type.kind
-        is_encoded = json_type.form is not None and json_type.form.encoding is not None
-        if type(plain) is _NATIVE.get(kind) and not is_encoded:
+        form = json_type.form
+        if type(plain) is _NATIVE.get(kind) and (form is None or form.encoding is None):
+            return plain
+        if type(plain) is float and kind == "float" and math.isfinite(plain):
             return plain
         if kind in ("union", "Any"):
             return self._write_union(json_type, plain, depth)
@@ -118,9 +125,13 @@ class JsonWriter:
 
     def _selects(self, union: JsonType, name: str, value: Json, depth: int) -> bool:
         """Return True if the reader would give `value` to the member `name`."""
-        others = [other for other in union.members if other != name]
-        if others == [":None"] and value is not None:
+        # Optimized: in `X | None`, only a root model could also take null.
+        is_optional = len(union.members) == 2 and ":None" in union.members
+        if is_optional and (
+            value is not None or not any(m.is_root for m in union.members.values())
+        ):
             return True
+        others = [other for other in union.members if other != name]
         try:
             fitting = [name, *self._reader.fitting(union, others, value, depth)]
         except Ambiguous:
@@ -195,7 +206,8 @@ class JsonWriter:
                 shown[name] = self.write(each.type, item, depth)
             except Mismatch as error:
                 raise error.inside(f".{name}") from None
-        self._add_others(json_type, plain, shown, depth)
+        if not plain.keys() <= json_type.fields.keys():
+            self._add_others(json_type, plain, shown, depth)
         return [*shown.values()] if json_type.is_array else shown
 
     def _count_default(self, plain: Any) -> None:
@@ -225,6 +237,8 @@ def _field_order(json_type: JsonType, plain: dict[Any, Any]) -> list[str]:
     """Return the names of the fields. A typed dict has the order of its value."""
     fields = json_type.fields
     if json_type.form is None:
+        if plain.keys() == fields.keys():  # optimized: the record is of this release
+            return [*plain]
         return [*dict.fromkeys([*(name for name in plain if name in fields), *fields])]
     if isinstance(json_type.form, TypedDictForm):
         names = {each.stored_name: name for name, each in fields.items()}
