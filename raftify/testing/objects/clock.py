@@ -274,7 +274,8 @@ class RecordedEffect:
             step.call = check_call_size(then.with_first(job.call, outcome), then.label)
             if error is None and self.function._limits.workers:
                 # The leader validates the result of a worker like an argument.
-                then.decode_first(then.with_first(then.empty_call, outcome))
+                variables = self._driver.definition.environment.new_context()
+                variables.run(then.decode_first, then.with_first(then.empty_call, outcome))
         elif error is not None:
             step.error, step.is_fatal = describe_error(error), True
         self._driver.ended.add(job.key)

@@ -16,6 +16,8 @@ Invariants:
   report that the effect has happened, so that the effect is not repeated.
 - A request that finds no due job, and a renewal that is not yet needed, write nothing. Each other
   answer needs an entry, because a deposed leader could give a wrong one.
+- Each result is validated in a new context of the class, like an argument. The decoder keeps notes
+  in the context, so one worker could otherwise make the results of all others invalid.
 - A result does not use the reserve of the storage quota, unless it is small.
 """
 
