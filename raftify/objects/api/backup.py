@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, NoReturn
 
 from raftify.concurrency.wall_clock import time_after
-from raftify.errors import ConfigError, UpgradeRefused
+from raftify.errors import ConfigError, MalformedMessage, StorageCorrupted, UpgradeRefused
 from raftify.errors.arguments import user_path
 from raftify.objects.api.rebuild import temporary_replica
 from raftify.objects.state.checks import LoadedRecords
@@ -41,6 +41,7 @@ from raftify.objects.state.transaction import StateTransaction
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.steps import Upgrade
+from raftify.objects.values.forms.basic import Mismatch
 from raftify.objects.values.methods import split_call
 from raftify.objects.values.shape import Field
 from raftify.raft.api.replay import ReplayProgress
@@ -89,7 +90,12 @@ def _upgrade(definition: Definition, replica: Replica, source: Path) -> None:
     if replica.shape is None:
         raise ConfigError(f"{source} has no data of a State class: check the name of the file")
     upgrade = Upgrade(definition)
-    if problem := definition.shape.other_class(upgrade.plan(replica.shape).stored):
+    try:
+        stored = upgrade.plan(replica.shape).stored
+    except (MalformedMessage, Mismatch, LookupError, RecursionError) as error:
+        # A member can rely on its stored shape, but a file can come from anywhere.
+        raise StorageCorrupted(f"{source} has an invalid shape: use another backup") from error
+    if problem := definition.shape.other_class(stored):
         raise ConfigError(f"{source} is no backup of {definition.name}: {problem}")
     head = replica.head
     now = time.time()

@@ -11,7 +11,7 @@ from random import Random
 TARGETS = {
     "commands": ("coordination", r"coordination\.store|raft\.sessions"),
     "session_table": ("coordination", r"raft\.sessions"),
-    "locks": ("locks", r"objects\.(leader\.fences|state\.bases\.locks)"),
+    "locks": ("locks", r"objects\.(leader\.calls\.fences|state\.bases\.locks)"),
     "executor": (
         "objects",
         r"objects\.(leader\.(executor|sessions|corrections)|jobs|state|store|values)",
@@ -20,7 +20,10 @@ TARGETS = {
     "values": ("objects", r"objects\.values"),
     "json_calls": ("json_calls", r"json_calls|json_rpc|values\.json|cli\.objects\.call"),
     "json_values": ("objects", r"objects\.values\.(json|forms)"),
-    "service": ("cluster", r"objects\.(member|jobs|store|watch|leader\.(pipeline|shapes))"),
+    "service": (
+        "cluster",
+        r"objects\.(api\.member|jobs|store|watch|leader\.(pipeline|shapes|calls|corrections))",
+    ),
     "etcd": ("cluster", r"coordination\.(etcd|store)"),
     "administration": ("cluster", r"\.membership\.|raft\.peers|node\.service|loop\.(conf|prop)"),
     "answers": ("cluster", r"raft\.client|node\.start|raft\.peers|remote_node"),
@@ -30,6 +33,7 @@ TARGETS = {
     "results": ("responses", r"objects\.(watch|values\.(keys|json))|\.protocol|\.entries"),
     "command_line": ("responses", r"cli\.|wire\.report|cluster_status|values\.(keys|json)"),
     "snapshots": ("files", r"store\.(snapshot|replica)|raft\.sessions|backup_file|_receiver"),
+    "export": ("export", r"cli\.export|objects\.(api\.backup|upgrades|values\.(json|keys|shape))"),
     "certificates": ("files", r"connection\.authority|config\.secret"),
 }
 
