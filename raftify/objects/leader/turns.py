@@ -17,9 +17,9 @@ Timers and a hanging command (`pauses.py`) must not delay one call together. So 
 after a command has hung, and such a command is paused for the first half of the rest after a step.
 The one that was slow waits longer than the other one, so they cannot starve each other.
 
-A holder would lose its lock if the renewal waited behind a long queue of commands. So when the
-first request has waited for 0.1 s, the queued renewals pass all others. They get a separate batch,
-because a slow command in the same batch would delay their results.
+A holder would lose its lock, and a worker its job, if the renewal waited behind a long queue of
+commands. So when the first request has waited for 0.1 s, the queued renewals pass all others. They
+get a separate batch, because a slow command in the same batch would delay their results.
 
 Invariants:
 
@@ -37,6 +37,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+from raftify.objects.jobs.workers.requests import RENEWAL_PREFIX
 from raftify.objects.leader.executor import Request
 from raftify.objects.leader.pauses import session_and_command
 from raftify.objects.state.bases.locks import Locks
@@ -97,7 +98,7 @@ class Turns:
         return not all(map(_waits_for_rest, self._steps))
 
     def take_renewals(self, queue: deque[QueuedCall], now: float) -> list[QueuedCall]:
-        """Remove the renewals of locks that pass the other requests in `queue`, and return them.
+        """Remove the renewals that pass the other requests in `queue`, and return them.
 
         Args:
             now: on the clock of `Request.monotonic`.
@@ -162,6 +163,8 @@ class Turns:
 
 
 def _is_renewal(request: Request) -> bool:
+    if request.data.startswith(RENEWAL_PREFIX):
+        return True
     # Optimized: the search for the name avoids decoding each queued request.
     has_name = _RENEWAL.encode() in request.data[:_NAME_END]
     return has_name and session_and_command(request)[1] == _RENEWAL

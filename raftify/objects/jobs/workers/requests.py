@@ -2,7 +2,7 @@
 
 A worker sends `TakeJobs`, and for each job that it gets `RenewJob` from time to time, and finally
 `ReportJob` or `ReturnJob`. The requests wait in the same queue as commands, so a worker cannot
-delay the timers more than any other caller.
+delay the timers more than any other caller. Only renewals pass a long queue (`leader/turns.py`).
 
 They need no session. A repeated renewal, report or return changes nothing. If the response to
 `TakeJobs` is lost, the worker sends `UndoTake`. Otherwise the leases of these jobs would end, and a
@@ -125,6 +125,8 @@ class WorkAnswer(Enum):
 
 WorkRequest = TakeJobs | UndoTake | RenewJob | ReportJob | ReturnJob
 _decode: Final = msgpack.Decoder(WorkRequest).decode
+#: The start of each encoded `RenewJob`. It is an array of four items, and the first is its tag.
+RENEWAL_PREFIX: Final = WORK_PREFIX + b"\x94" + msgpack.encode(RenewJob.__name__)
 
 
 def encode_work_request(request: TakeJobs | UndoTake | JobRequest) -> bytes:
