@@ -1,9 +1,9 @@
 """Chaos tests: real processes with real faults. Run `make soak KIND=chaos`.
 
 The program starts clusters of three and five nodes. Each node is a process with LMDB and gRPC.
-Clients write and read continuously while one fault follows the other. Then a cluster of each layer
-gets power cuts and flipped bits, which need root and /dev/fuse. See
-docs/internals/evidence/chaos.md.
+Clients write and read continuously while one fault follows the other. Then the workers and lock
+holders of a `State` class are killed and frozen. Last, a cluster of each layer gets power cuts and
+flipped bits, which need root and /dev/fuse. See docs/internals/evidence/chaos.md.
 
 The exit code is 1 if the test has failed, and 2 if this system cannot run it.
 """
@@ -23,6 +23,8 @@ from pathlib import Path
 
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.chaos.faults import FAULTS
+from tests.robustness.chaos.leases.faults import LEASE_FAULTS
+from tests.robustness.chaos.leases.runner import LeaseRun
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
 from tests.robustness.chaos.power.cluster import missing_requirement
 from tests.robustness.chaos.power.faults import POWER_FAULTS
@@ -54,6 +56,12 @@ def parse() -> argparse.Namespace:
     )
     parser.add_argument("--sizes", type=size, nargs="+", default=[3, 5], help="cluster sizes")
     parser.add_argument(
+        "--lease-rounds",
+        type=natural,
+        default=1,
+        help="how often each fault of workers and lock holders occurs, with the first size",
+    )
+    parser.add_argument(
         "--power-rounds",
         type=natural,
         default=1,
@@ -70,6 +78,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--results", type=Path, default=Path("bench-results"))
     arguments = parser.parse_args()
     names = [*FAULTS, *(POWER_FAULTS if arguments.power_rounds else ())]
+    names += LEASE_FAULTS if arguments.lease_rounds else ()
     for part in arguments.only.split(","):
         if not select(names, part):
             parser.error(f"--only: no fault name contains {part!r}; choose from {names}")
@@ -93,8 +102,16 @@ async def run_all(arguments: argparse.Namespace, work: Path, *, namespaces: bool
         results.append(await run.run(kills, arguments.only))
         if results[-1].wrong:
             return results
+    size = arguments.sizes[0]
+    if arguments.lease_rounds and select(LEASE_FAULTS, arguments.only):
+        directory = work / "leases"
+        directory.mkdir()
+        say(f"{size} nodes; workers and lock holders")
+        run = LeaseRun(size, directory, seed=arguments.seed, say=say)
+        results.append(await run.run(arguments.lease_rounds, arguments.only))
+        if results[-1].wrong:
+            return results
     for layer in arguments.layers:
-        size = arguments.sizes[0]
         directory = work / layer
         directory.mkdir()
         say(f"{size} nodes; {layer}; power cuts and flipped bits")

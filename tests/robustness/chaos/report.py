@@ -9,6 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from tests.robustness.chaos.faults import FAULTS
+from tests.robustness.chaos.leases.faults import LEASE_FAULTS
 from tests.robustness.chaos.power.faults import POWER_FAULTS
 from tests.robustness.chaos.runner import Findings
 
@@ -35,6 +36,7 @@ def summary(all_findings: Sequence[Findings]) -> dict[str, Any]:
         "kills": sum("kill" in i.fault for f in all_findings for i in f.incidents),
         **counts,
         "events": dict(sum((f.events for f in all_findings), Counter[str]())),
+        "leases": dict(sum((f.leases for f in all_findings), Counter[str]())),
         "histories": dict(histories),
         "lost writes": sum(len(f.lost) for f in all_findings),
         "duplicate writes": sum(len(f.duplicated) for f in all_findings),
@@ -67,6 +69,9 @@ def as_text(all_findings: Sequence[Findings]) -> str:
     ]
     if total["events"]:
         lines.append("disks: " + ", ".join(f"{n:,} {k}" for k, n in total["events"].items()))
+    if total["leases"]:
+        cases = ", ".join(f"{n:,} {k}" for k, n in total["leases"].items())
+        lines.append(f"workers and locks: {cases}")
     if errors or has_wrong_writes or not is_linearizable:
         lines += ["", "FAILED:", *errors]
     return "\n".join(lines)
@@ -88,7 +93,7 @@ def _fault_table(findings: Findings) -> list[str]:
         "| fault | times | unavailable, median s | worst | settled, median s | worst | new terms |",
         "|---|---:|---:|---:|---:|---:|---:|",
     ]
-    for name in (*FAULTS, *POWER_FAULTS):
+    for name in (*FAULTS, *LEASE_FAULTS, *POWER_FAULTS):
         incidents = [i for i in findings.incidents if i.fault == name]
         if incidents:
             gaps, durations = [i.unavailable for i in incidents], [i.seconds for i in incidents]

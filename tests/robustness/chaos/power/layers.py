@@ -179,8 +179,9 @@ async def _open_coordination(**options: Any) -> AsyncIterator[Layer]:
         yield CoordinationLayer(service)
 
 
-#: Each function takes the arguments of `Raft.open`, and runs a member during its block.
-LAYERS: dict[str, Callable[..., AbstractAsyncContextManager[Layer]]] = {
+#: Takes the arguments of `Raft.open`, and runs a member during its block.
+OpenLayer = Callable[..., AbstractAsyncContextManager[Layer]]
+LAYERS: dict[str, OpenLayer] = {
     "state-machine": _open_state_machine,
     "objects": _open_objects,
     "coordination": _open_coordination,

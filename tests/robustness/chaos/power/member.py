@@ -14,7 +14,7 @@ import hashlib
 import json
 import logging
 import sys
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from typing import Any, TypeVar
 
 from examples.support.children import Handler, serve_commands
@@ -22,7 +22,7 @@ from raftify import new_event_loop
 from raftify.errors import DeadlineExceeded
 from tests.robustness.chaos.exit_codes import exit_code
 from tests.robustness.chaos.node import make_config
-from tests.robustness.chaos.power.layers import LAYERS, Layer, Request
+from tests.robustness.chaos.power.layers import LAYERS, Layer, OpenLayer, Request
 
 T = TypeVar("T")
 
@@ -92,8 +92,8 @@ async def _within(timeout: float, call: Awaitable[T]) -> T:
         raise DeadlineExceeded(f"no result within {timeout:g} s") from None
 
 
-async def run(arguments: argparse.Namespace) -> None:
-    async with LAYERS[arguments.layer](
+async def run(open_layer: OpenLayer, arguments: argparse.Namespace) -> None:
+    async with open_layer(
         address=arguments.address,
         cluster=arguments.cluster,
         data_dir=arguments.data_dir,
@@ -102,19 +102,20 @@ async def run(arguments: argparse.Namespace) -> None:
         await serve_commands(Commands(layer).table())
 
 
-def main() -> int:
+def main(layers: Mapping[str, OpenLayer] = LAYERS) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--layer", choices=LAYERS, required=True)
+    parser.add_argument("--layer", choices=layers, required=True)
     parser.add_argument("--address", required=True)
     parser.add_argument("--cluster", nargs="+", required=True)
     parser.add_argument("--data-dir", required=True)
     parser.add_argument("--settings", default="{}", help="of the Config, as JSON")
+    arguments = parser.parse_args()
     # Print a traceback if a C library crashes the interpreter.
     faulthandler.enable()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
-            runner.run(run(parser.parse_args()))
+            runner.run(run(layers[arguments.layer], arguments))
         except Exception as error:
             logging.getLogger("node").exception("the node failed")
             return exit_code(error)
