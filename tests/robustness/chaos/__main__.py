@@ -23,12 +23,12 @@ from pathlib import Path
 
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness.chaos.faults import FAULTS
+from tests.robustness.chaos.layers import LAYERS
 from tests.robustness.chaos.leases.faults import LEASE_FAULTS
 from tests.robustness.chaos.leases.runner import LeaseRun
 from tests.robustness.chaos.namespaces import NamespaceNetwork, enter
 from tests.robustness.chaos.power.cluster import missing_requirement
 from tests.robustness.chaos.power.faults import POWER_FAULTS
-from tests.robustness.chaos.power.layers import LAYERS
 from tests.robustness.chaos.power.runner import PowerRun
 from tests.robustness.chaos.report import as_json, as_text
 from tests.robustness.chaos.runner import ChaosRun, Findings, select
