@@ -565,7 +565,7 @@ class Address(str):
         return cls(text)
 
 
-def split_addresses(argument: str, cluster: str | Iterable[str]) -> list[str]:
+def split_addresses(argument: str, cluster: object) -> list[str]:
     """Return the addresses in a list, or in a string with commas. The caller parses each one.
 
     Nodes, clients and `raftify-cli` all read the addresses of a cluster with this function.

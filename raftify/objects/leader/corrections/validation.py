@@ -23,8 +23,8 @@ from typing import Any
 
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.objects.values.codec import Codec
-from raftify.objects.values.forms.basic import Form, Mismatch
-from raftify.objects.values.forms.classes import IS_FROM_JSON, Purpose
+from raftify.objects.values.forms.basic import IS_FROM_JSON, Form, Mismatch
+from raftify.objects.values.forms.classes import Purpose
 from raftify.objects.values.json.text import Json, dump_json
 from raftify.objects.values.json.writer import write_untyped
 from raftify.objects.values.shape import Field
