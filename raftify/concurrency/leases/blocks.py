@@ -32,6 +32,9 @@ Invariants:
   enter raises ConfigError.
 - A thread or task that enters the same manager again inside its block, in the same context of
   `contextvars`, gets ConfigError. It would otherwise wait for itself.
+- The same holds for another manager of the same exclusive lock, if it waits without a limit inside
+  the `with` statement of the holder. A block of a generator or an `ExitStack` can be handed to
+  another task, which ends it. So a wait for such a block only logs a warning.
 """
 
 from __future__ import annotations
@@ -44,9 +47,10 @@ import weakref
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, Generic, TypeVar, cast
+from traceback import walk_stack
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
-from raftify.concurrency.leases.backend import BlockEnd
+from raftify.concurrency.leases.backend import LOGGER, BlockEnd
 from raftify.concurrency.leases.lease import Lease
 from raftify.errors import ConfigError
 
@@ -63,13 +67,19 @@ class Block:
         runner: the `_Runner` that has entered the block. A nested block has the same one.
         lease: the lease, after it was acquired.
         pid: the process that has created the block.
+        frame_id: the `id` of the frame with its `with` statement, or 0 without such a statement.
+        enclosing_frames: the `frame_id` of the blocks whose statements enclose this one.
+        lock_id: the result of `LeaseManager._lock_id`.
     """
 
     def __init__(self) -> None:
         self.owner: Callable[[], object] | None = None
-        self.runner: object = None
+        self.runner: Any = None
         self.lease: Any = None
         self.pid = os.getpid()
+        self.frame_id = 0
+        self.enclosing_frames: set[int] = set()
+        self.lock_id: object = None
 
     def has_owner(self) -> bool:
         """Return False if nothing in this process can end the block."""
@@ -82,6 +92,9 @@ class _Runner(weakref.ref[Any]):
     This is a subclass because `weakref.ref` returns the same object for each reference to one
     thread. Each context needs a different object.
     """
+
+    #: The blocks that it has entered. They can have ended.
+    blocks: weakref.WeakSet[Block]
 
 
 class _Lookup(threading.local):
@@ -140,6 +153,12 @@ class LeaseManager(Generic[L]):
         self._blocks: dict[int, Block] = {}
         #: The last block that was entered by a direct call. It has no owner if it has ended.
         self._direct = Block()
+        #: The seconds for which `_acquire` waits for other holders, or None without a limit.
+        self._wait: float | None = None
+
+    def _lock_id(self) -> object:
+        """Return a value that is equal for the managers of a lock with one holder, or else None."""
+        return None
 
     async def _acquire(self) -> L:
         """Wait for the lock or the item, and return its lease.
@@ -164,6 +183,17 @@ class LeaseManager(Generic[L]):
             self._release(block, outcome_of(error[1]))
             await self._check_release(block.lease, has_failed=error[1] is not None)
 
+    if not TYPE_CHECKING:  # a type checker must still report a plain `with`
+
+        def __enter__(self):
+            raise TypeError(
+                f"{self._what} needs `async with`. In code without asyncio, create the client or "
+                "the node with `raftify.blocking`"
+            )
+
+        def __exit__(self, *error):
+            """`with` looks for this method before it calls `__enter__`."""
+
     def _new_block(self, entered: object, thread_or_task: object) -> Block:
         """Return the block that begins: the block of the last lookup, or one for a direct call.
 
@@ -173,14 +203,21 @@ class LeaseManager(Generic[L]):
         block, _LOOKUP.block = _LOOKUP.block, None
         # The lookup belongs to this call only if the same code has made it for the same object. For
         # example, `stack.push` also looks up `__exit__`, but for a block that has already begun.
-        code = sys._getframe(2).f_code
+        frame = sys._getframe(2)
+        code = frame.f_code
         is_paired = _LOOKUP.origin in ((code, None), (code, id(entered)))
         if block is None or not is_paired or not block.has_owner():
             block = Block()
             block.owner = weakref.ref(self)
+        elif _LOOKUP.origin[1] is not None:
+            block.frame_id = id(frame)  # the frame itself would keep the owner alive
         # A new task inherits the context of its creator, but needs a new runner.
         if (runner := _RUNNER.get()) is None or runner() is not thread_or_task:
             _RUNNER.set(runner := _Runner(thread_or_task))
+            runner.blocks = weakref.WeakSet()
+        if frames := {each.frame_id for each in runner.blocks if each.has_owner()}:
+            block.enclosing_frames = frames & {id(each) for each, _ in walk_stack(frame)}
+        runner.blocks.add(block)
         block.runner = runner
         return block
 
@@ -197,6 +234,9 @@ class LeaseManager(Generic[L]):
                 f"{self._what} is in use, and a direct call of `__exit__` cannot tell which block "
                 "ends: use `with`, or create one object for each block"
             )
+        block.lock_id = self._lock_id()
+        if block.lock_id is not None and self._wait is None:
+            self._check_own_holder(block)
         self._blocks[id(block.runner)] = block
         if is_direct:
             self._direct = block
@@ -207,6 +247,23 @@ class LeaseManager(Generic[L]):
             raise
         lease._begin_block(block.has_owner)
         return lease
+
+    def _check_own_holder(self, block: Block) -> None:
+        """Raise ConfigError or warn if the runner of `block` has entered the holder of the lock."""
+        for other in [*block.runner.blocks]:
+            is_holder = other.has_owner() and other.lease and not other.lease.lost.is_set()
+            if not is_holder or other.lock_id != block.lock_id:
+                continue
+            if other.frame_id in block.enclosing_frames:
+                raise ConfigError(
+                    f"{self._what} is not reentrant, and this thread or task holds it, so it would "
+                    "wait forever: pass the target of the outer `with` to the inner function"
+                )
+            LOGGER.warning(
+                "a thread or task waits for %s, but has entered it before. The lock is not "
+                "reentrant, so this wait ends only if another one ends that block",
+                self._what,
+            )
 
     def _open_blocks(self) -> list[Block]:
         return [block for block in [*self._blocks.values()] if block.has_owner()]

@@ -48,8 +48,8 @@ class Lock(FairLock[Lease]):
         WaitTimeout: the lock was not free within `wait`.
         LeaseLost: at the end of a block without another exception, if the lease was lost in it.
         ConfigError: a holder or a waiter has another `count`; the task or thread is already in a
-            block of this object; or two blocks use it at a time, and one of them was not begun by
-            `with` or by an exit stack.
+            block of this object, or would wait forever for its own block; or two blocks use it at
+            a time, and one of them was not begun by `with` or by an exit stack.
         RaftifyError: see `Cluster`. The block did not run.
     """
 
@@ -66,6 +66,9 @@ class Lock(FairLock[Lease]):
         self._count = check_int("count", count, 1)
         #: The value of the key. If it is empty, the key has the host name and the process id.
         self._holder = ""
+
+    def _lock_id(self) -> object:
+        return (self._connection, self._name) if self._count == 1 else None
 
     async def _request(self) -> LockRequest[Lease]:
         connection = self._connection

@@ -533,7 +533,8 @@ class StateCaller(Generic[S]):
 
         Raises:
             ConfigError: an argument is invalid, or the class has no `Locks`. The `with` statement
-                raises it if the task or thread is already in a block of the same result.
+                raises it if the task or thread is already in a block of the same result, or would
+                wait forever for its own block.
             WaitTimeout: the lock was not free within `wait`.
             LeaseLost: at the end of a block without another exception, if the lock was lost in it.
             RaftifyError: the request has failed like a `call`. The block did not run.

@@ -154,6 +154,9 @@ class StateLock(FairLock[HeldLock[S]]):
         super().__init__(check_lock_name(name), ttl, wait)
         self._caller = caller
 
+    def _lock_id(self) -> object:
+        return self._caller._lock_backend(), self._name
+
     async def _request(self) -> LockRequest[HeldLock[S]]:
         backend = self._caller._lock_backend()
         caller = self._caller._only_timeout()

@@ -10,10 +10,12 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext,
 from dataclasses import dataclass
 from random import Random
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from raftify import Client, Cluster, ConfigError, Lease, LeaseLost, Rejected, WaitTimeout
+from raftify.concurrency.leases.backend import LOGGER
 from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.operations import DeleteRange
 from raftify.coordination.store.state import Coordination
@@ -225,3 +227,39 @@ async def test_the_end_of_the_connection_is_a_loss_but_no_release(site: Site) ->
     assert lease.lost.is_set()
     assert await site.count() == 1
     await use(site.other_lock("a", wait=2))
+
+
+@both_kinds
+async def test_a_nested_block_of_the_same_name_raises_unless_its_wait_can_end(site: Site) -> None:
+    async with site.lock("a"):
+        with pytest.raises(ConfigError, match="'a' is not reentrant"):
+            await use(site.lock("a"))
+        with pytest.raises(WaitTimeout):
+            await use(site.lock("a", wait=0.1))
+        await use(site.lock("b"))
+        other_task = asyncio.create_task(use(site.lock("a")))
+        await asyncio.sleep(0.1)
+    await other_task
+    with pytest.raises(LeaseLost):  # noqa: PT012 - the end of the block raises it
+        async with site.lock("a") as lease:
+            await site.delete_all()
+            await lease.lost.wait()
+            await use(site.lock("a"))
+
+
+@both_kinds
+async def test_a_task_can_wait_for_a_block_that_it_has_handed_over(site: Site) -> None:
+    stack = AsyncExitStack()
+    await stack.enter_async_context(site.lock("a"))
+    closing = asyncio.create_task(stack.aclose())
+    with patch.object(LOGGER, "warning") as warning:
+        await use(site.lock("a"))
+    assert "has entered it before" in warning.call_args.args[0]
+    await closing
+
+
+@both_kinds
+async def test_a_plain_with_names_both_remedies(site: Site) -> None:
+    lock: Any = site.lock("a")
+    with pytest.raises(TypeError, match=r"`async with`.*raftify\.blocking"), lock:
+        pass

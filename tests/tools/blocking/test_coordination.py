@@ -45,6 +45,8 @@ def test_threads_share_a_lock(cluster: blocking.Cluster) -> None:
             values.set("n", assert_type(values.get("n", 0), int) + 1)
             with pytest.raises(ConfigError, match="reentrant"), lock:
                 pass
+            with pytest.raises(ConfigError, match="wait forever"), cluster.lock("a"):
+                pass
 
     with ThreadPoolExecutor(4) as pool:
         list(pool.map(add, range(12)))
