@@ -73,7 +73,9 @@ def hints_of(owner: Any, place: str, arguments: tuple[Any, ...] = ()) -> dict[st
     with _evaluating(place):
         try:
             hints = typing.get_type_hints(owner, include_extras=True)
-        except NameError:  # a class in a function can name itself
+        except (NameError, TypeError):
+            # A class in a function can name itself. These names also replace the attributes of the
+            # class, so that a method `list` does not hide the type in `list[date]`.
             names = _by_name(owner.__mro__) | {owner.__name__: owner}
             hints = typing.get_type_hints(owner, None, names, include_extras=True)
         return in_subclass(hints, owner, arguments)
