@@ -371,11 +371,12 @@ class Claimer:
                 yield job
 
     def _due_jobs(
-        self, queues: list[Queues], running: set[str], claimed: Claimed
+        self, queues: list[Queues], running: set[str], claimed: Claimed, limit: int = _CLAIM_JOBS
     ) -> Iterator[JobRecord]:
         """Yield the due jobs: held ones, those that wait for `retry_at`, and those with a `time`.
 
-        The time of the first job that is not due is noted in `claimed`.
+        The time of the first job that is not due is noted in `claimed`. `limit` is the number of
+        the jobs that the caller reads at most.
         """
         if self._jobs.count_held():
             yield from self._held_jobs(queues, claimed)
@@ -390,7 +391,7 @@ class Claimer:
                 yield job
                 # This queue gets only half of a claim. It also has the jobs without a time, and
                 # timers that schedule each other for now would otherwise block those with a time.
-                if (retries := retries + 1) == _CLAIM_JOBS // 2:
+                if (retries := retries + 1) == limit // 2:
                     claimed.next_time = 0.0
                     break
         for time, name in self._jobs.queue(queues, is_retry=False):

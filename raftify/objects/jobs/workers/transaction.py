@@ -54,8 +54,9 @@ from raftify.objects.store.jobs import JobRecord, JobState, Queues, WorkerLease
 from raftify.objects.store.records import Reader
 from raftify.objects.values.methods import Method, describe_error, encode_failure
 
-#: One `TakeJobs` reads at most this number of jobs, and no further job after these bytes.
-_READ_JOBS: Final = 128
+#: One `TakeJobs` reads at most this number of jobs, and no further job after these bytes. The
+#: number is high, because the jobs that this worker cannot take stay at the front of the queue.
+_READ_JOBS: Final = 2048
 _READ_BYTES: Final = 4 << 20
 #: It changes no further job after these bytes, because it writes each one to the log again.
 _CHANGED_BYTES: Final = 256 << 10
@@ -274,7 +275,8 @@ class _JobTaker(Claimer):
         accepts_suspect = request.accepts_suspect
         read_bytes = 0
         changed_bytes = 0
-        for job in islice(self._due_jobs([queues], {*request.running}, claimed), _READ_JOBS):
+        due = self._due_jobs([queues], {*request.running}, claimed, _READ_JOBS)
+        for job in islice(due, _READ_JOBS):
             read_bytes += job.size
             if job.command in commands and (accepts_suspect or not is_suspect(job)):
                 changed_bytes += job.size
