@@ -61,6 +61,6 @@ async def _work(
     for number in (signal.SIGINT, signal.SIGTERM):
         handle_signal(number, stop)
     async with client:
-        logger.info("the worker runs the jobs of %s", ", ".join(each.name for each in effects))
+        logger.info("the worker connects to %s", ", ".join(arguments.addresses))
         caller = client.with_options(timeout=arguments.timeout)
         await caller.work(*effects, ttl=arguments.ttl, grace=arguments.grace)

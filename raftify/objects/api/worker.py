@@ -226,6 +226,8 @@ class EffectWorker:
         #: Gets the first final error of a request.
         self._final_error: asyncio.Future[RaftifyError] = self._loop.create_future()
         self._warnings = Repetitions(clock=self._loop.time)
+        #: The effects without an answer of the leader since the start, or since a warning about it.
+        self._unanswered = {places.effect.name for places in self._effects}
 
     async def run(self) -> None:
         """Run jobs until this call is cancelled, or a request has a final error."""
@@ -279,7 +281,8 @@ class EffectWorker:
             except RaftifyError as error:
                 if self._note_if_final(error):
                     return
-                self._warn(name, "cannot take jobs, and tries again", error)
+                if self._warn(name, "cannot take jobs, and tries again", error):
+                    self._unanswered.add(name)
                 await asyncio.sleep(_TAKE_DELAY)
 
     async def _take_after_signals(self, places: _EffectPlaces) -> None:
@@ -326,6 +329,7 @@ class EffectWorker:
             if request.accepts_suspect:
                 self._asks_for_suspect = False
         claimed = decode_taken(response)
+        self._note_answer(request.effect)
         for job in claimed.jobs:
             taken = _TakenJob(job, claimed.context_of(job), token, self._loop.time())
             task = asyncio.create_task(self._attempt(places, taken), name="raftify-effect")
@@ -403,6 +407,9 @@ class EffectWorker:
 
     async def _report(self, taken: _TakenJob, end: EndEffect) -> None:
         job = taken.job
+        if end.error:
+            cause = f"attempt {job.attempts} of {job.name!r}: {short_line(end.error)}"
+            self._warn(job.effect, "has failed in a job", cause)
         call = end.call and self._definition.commands[job.command].with_version(end.call)
         report = ReportJob(*taken.proof, call, short_line(end.error), end.is_fatal, end.place)
         while (answer := await self._send(job.effect, report)) is WorkAnswer.NO_SPACE:
@@ -429,12 +436,19 @@ class EffectWorker:
             except RaftifyError as error:
                 if self._note_if_final(error):
                     return None
-                self._warn(effect, "cannot reach the leader for a job, and tries again", error)
+                if self._warn(effect, "cannot reach the leader for a job, and tries again", error):
+                    self._unanswered.add(effect)
                 is_repeated = True
                 await asyncio.sleep(_RETRY_DELAY)
             else:
+                self._note_answer(effect)
                 is_unknown = answer is WorkAnswer.LOST and is_repeated and not is_renewal
                 return WorkAnswer.ACCEPTED if is_unknown else answer
+
+    def _note_answer(self, effect: str) -> None:
+        if effect in self._unanswered:
+            self._unanswered.remove(effect)
+            _LOGGER.info("the worker has reached the leader, and runs the jobs of %s", effect)
 
     def _note_if_final(self, error: RaftifyError) -> bool:
         """Return True if no repetition can help. `run` then raises the error."""
@@ -451,11 +465,12 @@ class EffectWorker:
             "the effect blocks this process, for example by keeping the GIL, raise `ttl`",
         )
 
-    def _warn(self, effect: str, event: str, cause: object) -> None:
-        """Log a warning, unless an equal one was logged recently."""
+    def _warn(self, effect: str, event: str, cause: object) -> bool:
+        """Log a warning. Return False instead if an equal one was logged recently."""
         if count := self._warnings.add(Failure(effect, f"{event} {type(cause).__name__}", ())):
             omitted = describe_omitted(count)
             _LOGGER.warning("the worker of %s %s: %s%s", effect, event, cause, omitted)
+        return bool(count)
 
 
 def decode_answer(response: bytes) -> WorkAnswer:

@@ -104,8 +104,12 @@ def has_used_attempts(job: JobRecord) -> bool:
 
 
 def log_job_failure(failure: JobFailure, repetitions: Repetitions, logger: logging.Logger) -> None:
-    """Log the end of a job, unless another job of its function has recently ended in this way."""
-    if failure.then:
+    """Log `failure`, unless another job of its function has recently failed in this way."""
+    log = logger.warning if failure.is_repeated else logger.error
+    if failure.is_repeated:
+        event = "has lost its worker in attempt %d, and will run again"
+        advice = ""
+    elif failure.then:
         event = f"has failed in its last attempt (%d), so `{failure.then}` gets an EffectFailure"
         advice = ""
     else:
@@ -115,7 +119,7 @@ def log_job_failure(failure: JobFailure, repetitions: Repetitions, logger: loggi
         # Error trackers group the records by their format, so the function is a part of it.
         text = f"the job %r of `{failure.function.replace('%', '%%')}` {event}: %s{advice}"
         error = failure.error + describe_omitted(count)
-        logger.error(text, failure.name, failure.attempts, error)
+        log(text, failure.name, failure.attempts, error)
 
 
 class Attempts:

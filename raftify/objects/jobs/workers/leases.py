@@ -37,6 +37,7 @@ from typing import Final
 from msgspec import structs
 
 from raftify.objects.jobs.attempts import Attempts, has_used_attempts, limits_of
+from raftify.objects.state.transaction import JobFailure
 from raftify.objects.store.jobs import JobRecord, JobState, WorkerLease
 
 #: A job ends after this number of lost leases.
@@ -120,6 +121,8 @@ class WorkerLeases:
             attempts.give_up(job, error, is_unfinished=False)
         else:
             attempts.delay(job, error)
+            failure = JobFailure(job.name, job.effect, job.attempts, error, is_repeated=True)
+            attempts.outcome.job_failures.append(failure)
 
     def _new_deadline(self, job: JobRecord) -> float:
         return self._elapsed + limits_of(job.effect).timeout
