@@ -42,6 +42,9 @@ from raftify.raft.client import RaftServiceClient
 #: The exit codes after an exception in the `raises` of the method, and after an unknown outcome.
 _EXIT_DECLARED: Final = 3
 _EXIT_UNKNOWN: Final = 4
+#: The listing wraps its lines at this column, and indents the further ones.
+_WIDTH: Final = 100
+_INDENT: Final = 13 * " "
 
 
 async def call(arguments: argparse.Namespace) -> int:
@@ -116,9 +119,27 @@ def _print_method(method: MethodDescription, *, raw: bool) -> None:
     kind = "internal" if method.is_internal else "command" if method.is_command else "query"
     parameters = ", ".join(map(_describe_parameter, method.parameters))
     raises = f", raises {', '.join(method.raises)}" if method.raises else ""
-    print(printable(f"{kind:8} {method.name}({parameters}) -> {method.returns}{raises}"))
+    start = f"{kind:8} {method.name}({parameters})"
+    end = f"-> {method.returns}{raises}"
+    lines = [f"{start} {end}"]
+    if len(lines[0]) > _WIDTH:
+        lines = [*_wrapped(start), *_wrapped(_INDENT + end)]
+    print(*map(printable, lines), sep="\n")
     if method.summary:
         print(printable(f"{'':8}   {method.summary}"))
+
+
+def _wrapped(text: str) -> list[str]:
+    """Split `text` into lines, but only after commas."""
+    first, *parts = text.split(", ")
+    lines = [first]
+    for part in parts:
+        if len(f"{lines[-1]}, {part},") <= _WIDTH:
+            lines[-1] += f", {part}"
+        else:
+            lines[-1] += ","
+            lines.append(_INDENT + part)
+    return lines
 
 
 def _describe_parameter(parameter: ParameterDescription) -> str:

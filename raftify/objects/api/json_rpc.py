@@ -180,11 +180,13 @@ def _status_of_exception(answer: JsonAnswer) -> StatusError:
     details = pb.CallError(
         kind=kind, bases=bases, had_no_effect=True, is_declared=True, data=answer.text
     )
-    status = _status(StatusCode.FAILED_PRECONDITION, answer.message, details)
+    is_duplicate = errors.NotUnique.__name__ in answer.classes
+    code = _CODES[errors.NotUnique] if is_duplicate else StatusCode.FAILED_PRECONDITION
+    status = _status(code, answer.message, details)
     # gRPC sends the message with percent signs, and the details in Base64.
     if len(quote(str(status), " ")) + len(status.details) * 4 // 3 > _MAX_METADATA_BYTES:
         details.data = ""
-        status = _status(StatusCode.FAILED_PRECONDITION, answer.message, details)
+        status = _status(code, answer.message, details)
     return status
 
 

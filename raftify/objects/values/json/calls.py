@@ -30,7 +30,8 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Final, NamedTuple
 
-from raftify.errors import ConfigError
+from raftify.errors import ConfigError, RaftifyError
+from raftify.errors.arguments import annotated_names
 from raftify.objects.values.codec import Codec, unpack
 from raftify.objects.values.forms.basic import ANY, Mismatch
 from raftify.objects.values.forms.budget import MAX_VALUES, OverBudget
@@ -83,7 +84,8 @@ class MethodJson:
             default = None
             if each.default is not MISSING:
                 default = dump_json(JsonWriter(uses_marks=True).write(each.type, each.default))
-            parameters.append(Parameter(name, describe_type(each.type), each.is_required, default))
+            text = describe_type(each.type, marks_defaults=True)
+            parameters.append(Parameter(name, text, each.is_required, default))
         return parameters
 
     def returns(self) -> str:
@@ -175,6 +177,11 @@ def show_exception(error: BaseException) -> dict[str, Json]:
     serializer fails is null.
     """
     args, attributes = values_of_exception(error)
+    if isinstance(error, RaftifyError):
+        # The base class has internal attributes. A subclass can give them a value and a meaning.
+        for name in annotated_names(RaftifyError):
+            if getattr(error, name) is None:
+                attributes.pop(name, None)
     return {
         "args": [_show_attribute(*each) for each in args],
         "attributes": {name: _show_attribute(*each) for name, each in attributes.items()},

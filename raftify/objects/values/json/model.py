@@ -229,28 +229,39 @@ def _has_json_value(member: Enum) -> bool:
     return math.isfinite(value) if type(value) is float else type(value) in (str, int, bool)
 
 
-def describe_type(json_type: JsonType) -> str:
-    """Return a text such as `list[{balance: int}]`. A large type is shortened with "..."."""
-    return _describe(json_type, (), iter(range(_MAX_SHOWN_TYPES)))
+def describe_type(json_type: JsonType, *, marks_defaults: bool = False) -> str:
+    """Return a text such as `list[{balance: int}]`. A large type is shortened with "...".
+
+    Args:
+        marks_defaults: a field that JSON can omit ends with " = ...".
+    """
+    mark = " = ..." if marks_defaults else ""
+    return _describe(json_type, (), iter(range(_MAX_SHOWN_TYPES)), mark)
 
 
-def _describe(json_type: JsonType, outer: tuple[JsonType, ...], left: Iterator[int]) -> str:
+def _describe(
+    json_type: JsonType, outer: tuple[JsonType, ...], left: Iterator[int], mark: str
+) -> str:
     """Return the text of a type.
 
     Args:
         outer: the enclosing types. A recursive or deeply nested type is shown as "...".
         left: yields one item for each type that may still be shown.
+        mark: follows each field that is not required.
     """
     if json_type in outer or len(outer) > _MAX_SHOWN_LEVELS or next(left, None) is None:
         return "..."
 
     def inner(part: JsonType) -> str:
-        return _describe(part, (*outer, json_type), left)
+        return _describe(part, (*outer, json_type), left, mark)
 
     if json_type.is_root:
         return inner(json_type.fields["root"].type)
     if json_type.kind == "class":
-        fields = [f"{name}: {inner(each.type)}" for name, each in json_type.fields.items()]
+        fields = [
+            f"{name}: {inner(each.type)}{'' if each.is_required else mark}"
+            for name, each in json_type.fields.items()
+        ]
         text = ", ".join([*fields, "..."] if json_type.has_extra else fields)
         return f"[{text}]" if json_type.is_array else f"{{{text}}}"
     if json_type.kind == "union":
