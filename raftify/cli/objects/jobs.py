@@ -81,7 +81,9 @@ async def list_jobs(arguments: argparse.Namespace) -> None:
                     print_warning(f"there are more than {count} jobs: --limit 0 shows all")
                     return
                 count += 1
-                described = _described(job, first.pauses, can_run=can_run)
+                described = _described(
+                    job, first.pauses, can_run=can_run, clock_offset=first.clock_offset
+                )
                 described["workers"] |= job.effect in first.worker_effects
                 _print_job(described, raw=arguments.raw)
     for command, period in first.periods.items():
@@ -119,17 +121,21 @@ def _warn_about(page: RecordPage) -> None:
         print_warning(text)
 
 
-def _described(job: JobRecord, pauses: Pauses, *, can_run: bool = True) -> dict[str, Any]:
+def _described(
+    job: JobRecord, pauses: Pauses, *, can_run: bool = True, clock_offset: float = 0.0
+) -> dict[str, Any]:
     """Return the fields of a job as `--json` prints them.
 
     `can_run` is False while all jobs are paused, and for a backup or a directory. The records then
-    show only that an attempt had started, and not that it still runs.
+    show only that an attempt had started, and not that it still runs. `clock_offset` is that of
+    `RecordPage`.
     """
     # Both WAITING and DELAYED mean that the job waits. They differ only in their clock.
     state = "waiting" if job.state is JobState.DELAYED else job.state.name.lower()
     if job.state in (JobState.RUNNING, JobState.TAKEN):
         state = "running" if can_run else "started"
     lease = job.lease if job.state is JobState.TAKEN else None
+    is_retry = job.state is JobState.DELAYED and job.retry_at and (job.attempts or job.error)
     return {
         "name": job.name,
         "state": state,
@@ -138,6 +144,7 @@ def _described(job: JobRecord, pauses: Pauses, *, can_run: bool = True) -> dict[
         "every": None,
         "failed": _time(job.failed_at) if job.state is JobState.DEAD else None,
         "attempts": job.attempts,
+        "next_attempt": _time(job.retry_at + clock_offset) if is_retry else None,
         "error": job.error or None,
         "key": job.key,
         "effect": job.effect or None,
@@ -191,9 +198,10 @@ def _print_job(job: dict[str, Any], *, raw: bool) -> None:
         ("then" if job["effect"] else "command", _call(job["command"], job["arguments"])),
         ("for_each", sweep and f"{sweep['table']} (visited: {sweep['visited']:,})"),
         ("then", sweep and _call(sweep["then"], sweep["then_arguments"])),
-        ("worker", "none has taken it yet" if needs_worker else job["worker"]),
+        ("worker", "none runs it now" if needs_worker else job["worker"]),
         ("paused", _CAUSES.get(job["paused"])),
-        *((label, job[label]) for label in ("every", "time", "failed", "attempts", "error")),
+        *((label, job[label]) for label in ("every", "time", "failed", "attempts", "next_attempt")),
+        ("error", job["error"]),
     ):
         if value:
             print(printable(f"         {label}: {value}"))

@@ -56,6 +56,10 @@ _EXIT_REFUSED: Final = 1
 _EXIT_UNKNOWN: Final = 3
 #: The limit for one line of the child. A refusal can list all fields of a class.
 _LINE_BYTES: Final = 1 << 24
+_HELD_ADVICE: Final = (
+    "These jobs will wait for a release with their code. Let them end first, or keep a function "
+    "with the old name. Give a renamed parameter `StoredAs`"
+)
 
 _EPILOG: Final = """\
 exit codes:
@@ -77,6 +81,7 @@ class TrialOutcome:
         log_bytes: the size of the steps in the log.
         growth_bytes: the largest growth of the file of the records.
         way_back, way_back_conditions: see `WayBack`. `way_back_text` is both, for people.
+        held_jobs: the numbers of the waiting jobs that the release cannot run, by cause.
     """
 
     refusal: str = ""
@@ -90,6 +95,7 @@ class TrialOutcome:
     way_back: str | None = None
     way_back_conditions: list[str] = field(default_factory=list)
     way_back_text: str = ""
+    held_jobs: dict[str, int] = field(default_factory=dict)
 
     @property
     def pause_seconds(self) -> float:
@@ -290,4 +296,8 @@ def _describe(state: str, outcome: TrialOutcome, space: dict[str, int | None]) -
         ]
     else:
         lines.append("Pause: none")
+    for cause, count in outcome.held_jobs.items():
+        lines.append(f"Held jobs: {count:,}, because each {cause}")
+    if outcome.held_jobs:
+        lines.append(_HELD_ADVICE)
     return [*lines, f"Way back: {outcome.way_back_text}"]

@@ -22,10 +22,11 @@ import os
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
-from typing import TextIO
+from typing import Final, TextIO
 
 from raftify.cli.format import import_callable
 from raftify.cli.objects.rebuild import rebuilt_replica
@@ -34,12 +35,17 @@ from raftify.cli.upgrade.check_upgrade import TrialOutcome
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.concurrency.wall_clock import time_after
 from raftify.errors import ConfigError, RaftifyError, UpgradeRefused
+from raftify.objects.jobs.releases import describe_missing
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import State
+from raftify.objects.store.jobs import Jobs, JobState, decode_job
 from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.steps import Step, Upgrade
 from raftify.objects.upgrades.way_back import way_back
+
+#: The outcome names at most this number of causes for held jobs.
+_MAX_CAUSES: Final = 20
 
 
 class _Trial:
@@ -76,7 +82,17 @@ class _Trial:
         outcome.way_back = back.kind
         outcome.way_back_conditions = [*back.conditions]
         outcome.way_back_text = str(back)
+        outcome.held_jobs = self._count_held_jobs()
         return outcome
+
+    def _count_held_jobs(self) -> dict[str, int]:
+        """Return the numbers of the waiting jobs that this release cannot run, by cause."""
+        with closing(self._replica.reader()) as view:
+            jobs = (decode_job(data) for _, data in Jobs(view).listed(b""))
+            waiting = (job for job in jobs if job.state is not JobState.DEAD)
+            causes = Counter(describe_missing(self._definition, job) for job in waiting)
+        del causes[""]
+        return dict(causes.most_common(_MAX_CAUSES))
 
     def _run_steps(self, outcome: TrialOutcome) -> None:
         """Apply all steps, and add their costs to `outcome`."""

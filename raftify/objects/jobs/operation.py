@@ -118,7 +118,8 @@ _WORKERS_ARE_MISSING: Final = (
 )
 _MISSING: Final = (
     "this release lacks {}. These jobs wait while this member leads: install a release with their "
-    "code, or drop them. See `raftify-cli jobs list ADDR`"
+    "code, or drop them. A renamed function must also keep its old name, and a renamed parameter "
+    "needs `StoredAs`. See `raftify-cli jobs list ADDR`"
 )
 
 

@@ -33,7 +33,14 @@ from msgspec import Meta, MsgspecError, Struct, field, msgpack, structs
 from raftify.errors import QueryFailed
 from raftify.objects.prefixes import PAGE_PREFIX
 from raftify.objects.store.jobs import Jobs, Pauses, Period, decode_job
-from raftify.objects.store.records import COUNT, SHAPE, Reader, after_prefix, field_prefix
+from raftify.objects.store.records import (
+    COUNT,
+    SHAPE,
+    Reader,
+    after_prefix,
+    field_prefix,
+    read_head,
+)
 
 MAX_PAGE_RECORDS: Final = 1000
 #: A page takes no further record above this size in bytes.
@@ -70,6 +77,7 @@ class RecordPage(Struct):
         hides_arguments: the jobs lack their arguments and errors.
         worker_effects: with `has_jobs`, the effects that have `workers=True` in the release of the
             member. A file does not know them.
+        clock_offset: with `has_jobs`, the wall clock minus the elapsed time at the last entry.
     """
 
     shape: bytes | None
@@ -79,6 +87,7 @@ class RecordPage(Struct):
     periods: dict[str, Period] = {}
     hides_arguments: bool = False
     worker_effects: list[str] = []
+    clock_offset: float = 0.0
 
     @classmethod
     def decode(cls, data: bytes) -> RecordPage:
@@ -112,6 +121,8 @@ def answer_page_query(
         if not is_administrator:
             page.hides_arguments = True
             records = ((place, _without_arguments(job)) for place, job in records)
+        head = read_head(reader)
+        page.clock_offset = head.time - head.elapsed
         page.pauses = jobs.pauses()
         page.worker_effects = [*filter(has_workers, jobs.effects())]
         page.periods = {name: period for name, period in jobs.periods().items() if period.end}
