@@ -41,6 +41,8 @@ _SQL_TYPES: Final = {
     **dict.fromkeys(("float", "Decimal", "timedelta"), "REAL"),
     **dict.fromkeys(("bytes", "bytearray"), "BLOB"),
 }
+#: The SQL type for the class of the value of an enum's member.
+_VALUE_TYPES: Final = {int: "INTEGER", bool: "INTEGER", float: "REAL", str: "TEXT"}
 #: The kinds whose form in SQL can differ from their usual JSON.
 _CONVERTED: Final = ("float", "Decimal", "datetime", "timedelta")
 
@@ -54,15 +56,30 @@ class Cell(NamedTuple):
 
 def sql_type(json_type: JsonType) -> str:
     """Return the type of a column. It is "" for mixed values, so that SQLite converts none."""
-    members = json_type.members.values() or [json_type]
-    types = {_SQL_TYPES.get(each.kind, "TEXT") for each in members if each.kind != "None"}
+    types = set()
+    for each in _alternatives(json_type):
+        if each.values:
+            types |= {_VALUE_TYPES[type(value)] for value in each.values.values()}
+        elif each.kind != "None":
+            types.add(_SQL_TYPES.get(each.kind, "TEXT"))
     return types.pop() if len(types) == 1 else ""
 
 
 def is_for_decimals(json_type: JsonType) -> bool:
-    """Return True if a type is `Decimal`, or a union that names it."""
-    is_union = json_type.kind == "union"
-    return json_type.kind == "Decimal" or (is_union and ":Decimal" in json_type.members)
+    """Return True if a type is `Decimal`, or a union or a root model that names it."""
+    return any(each.kind == "Decimal" for each in _alternatives(json_type, in_any=False))
+
+
+def _alternatives(json_type: JsonType, *, in_any: bool = True) -> list[JsonType]:
+    """Return the types that a value can have, without the unions and root models around them."""
+    found = [json_type]
+    for each in found:  # the list grows in this loop
+        if each.is_root:
+            inner = [each.fields["root"].type]
+        else:
+            inner = [*each.members.values()] if in_any or each.kind == "union" else []
+        found += [part for part in inner if part not in found]
+    return [each for each in found if not each.is_root and not each.members]
 
 
 def cell_of(json_type: JsonType, plain: Any) -> Cell:
@@ -77,6 +94,8 @@ def cell_of(json_type: JsonType, plain: Any) -> Cell:
     member = json_type
     if json_type.members and (selected := json_type.member_for(plain)):
         member = json_type.members[selected[0]]
+    if member.is_root and kind is dict and "root" in plain:
+        return cell_of(member.fields["root"].type, plain["root"])
     if member.kind == "bytearray" and wire_of(plain) in member.wires:
         return Cell(bytes(plain.data))
     if member.kind in ("int", "float") and wire_of(plain) in member.wires:

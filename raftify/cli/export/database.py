@@ -34,11 +34,11 @@ from raftify.objects.state.bases.locks import LOCK_FIELDS
 from raftify.objects.store.records import after_prefix, field_prefix
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.forms.basic import ANY, Mismatch
+from raftify.objects.values.forms.basic import Mismatch
 from raftify.objects.values.forms.budget import OverBudget
 from raftify.objects.values.forms.classes import EXTRA, MISSING
-from raftify.objects.values.json.model import EXTRA_TYPE, JsonType, describe_type
-from raftify.objects.values.json.records import FieldJson
+from raftify.objects.values.json.model import EXTRA_TYPE, JsonType, describe_type, type_of_key
+from raftify.objects.values.json.records import FieldJson, plain_of_key
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 from raftify.objects.values.shape import Shape
 
@@ -242,9 +242,10 @@ class _SqlTable:
 
     def _plain_parts(self, key: bytes, data: bytes) -> list[Any]:
         """Return the plain data for each column of one record."""
-        parts = [ANY.write(part, 0) for part in _flat(self._keys.unpack(key))]
+        items = zip(self._key_columns, _flat(self._keys.unpack(key)), strict=True)
+        parts = [plain_of_key(column.type, item) for column, item in items]
         plain = unpack(data)
-        if self._type.kind != "class":
+        if not _has_columns(self._type):
             return [*parts, plain]
         extra = plain.get(EXTRA, {}) if type(plain) is dict else None
         if type(extra) is not dict:
@@ -286,14 +287,19 @@ class _SqlTable:
 def _key_columns(layout: KeyLayout, name: str) -> Iterator[_Column]:
     """Yield the column `name`, or for a tuple `name_1` and so on. A named tuple gives the names."""
     if layout.kind != "tuple":
-        yield _Column(name, "key", JsonType("str" if layout.kind == "enum" else layout.kind))
+        yield _Column(name, "key", type_of_key(layout))
+        return
     names = {position: member for member, position in layout.members.items()}
     for position, part in enumerate(layout.parts):
         yield from _key_columns(part, f"{name}_{names.get(position, position + 1)}")
 
 
+def _has_columns(json_type: JsonType) -> bool:
+    return json_type.kind == "class" and not json_type.is_root
+
+
 def _value_columns(json_type: JsonType) -> list[_Column]:
-    if json_type.kind != "class":
+    if not _has_columns(json_type):
         return [_Column("value", "value", json_type)]
     columns = [_Column(name, "field", each.type) for name, each in json_type.fields.items()]
     return [*columns, _Column("extra", "value", EXTRA_TYPE)] if json_type.has_extra else columns

@@ -49,7 +49,7 @@ def mark(name: str, value: object) -> dict[str, object]:
 @pytest.mark.parametrize(
     ("hint", "value", "shown"),
     [
-        (Color, Color.RED, "RED"),
+        (Color, Color.RED, Color.RED.value),
         (bytes, b"\xff", mark("hex", "ff")),
         (float, float("-inf"), mark("float", "-inf")),
         (int, 1 << 14_000, mark("hex", "1" + "0" * 3500)),

@@ -38,6 +38,7 @@ from typing import Any, Final, NamedTuple, NoReturn, get_args, get_origin
 from raftify.errors import ConfigError
 from raftify.objects.store.records import MAX_KEY_BYTES
 from raftify.objects.values.codec import Codec
+from raftify.objects.values.comparison import reads_keys
 from raftify.objects.values.forms.aliases import split_alias
 from raftify.objects.values.forms.hints import attribute_hints, plain_hint, without_none
 from raftify.objects.values.forms.resolution import hints_of
@@ -310,9 +311,10 @@ def _check_hint(index: IndexDefinition, arguments: tuple[Any, ...]) -> None:
 
 def _is_hint_of(keys: KeyCodec, hint: Any) -> bool:
     try:
-        return KeyCodec(hint, keys.place).layout == keys.layout
+        layout = KeyCodec(hint, keys.place).layout
     except ConfigError:
         return False
+    return reads_keys(layout, keys.layout) and reads_keys(keys.layout, layout)
 
 
 def _covers(given: Any, actual: Any, place: str) -> bool:

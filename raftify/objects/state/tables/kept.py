@@ -139,15 +139,18 @@ def _among(members: _Members, allowed: set[_Match]) -> _Members:
 
 
 def _describe_type(layouts: list[TypeLayout], root: int) -> bytes:
-    """Return bytes that are equal for equal types, whatever their positions are."""
+    """Return bytes that are equal for equal types, whatever their positions and their JSON are."""
     positions = [root]
     described = []
     for position in positions:  # the list grows in this loop
         layout = layouts[position]
-        positions += [
-            part for part in dict.fromkeys(layout.parts.values()) if part not in positions
-        ]
-        parts = {name: positions.index(part) for name, part in layout.parts.items()}
+        parts: dict[str, object] = {}
+        for name, part in layout.parts.items():
+            inner = layouts[part]
+            # Two uses of `bytes` share a layout only if they have the same encoding in JSON.
+            if inner.parts and part not in positions:
+                positions.append(part)
+            parts[name] = positions.index(part) if inner.parts else (inner.kind, inner.names)
         described.append((layout.kind, layout.names, parts))
     return pack(described)
 

@@ -54,6 +54,7 @@ from msgspec.msgpack import Ext
 
 from raftify.errors.arguments import short_repr
 from raftify.objects.values.forms.advice import describe_wrong_type
+from raftify.objects.values.forms.aliases import json_values
 from raftify.objects.values.forms.budget import BUDGET
 from raftify.objects.values.forms.scalars import (
     CONVERSIONS,
@@ -133,6 +134,12 @@ class TypeLayout(Struct, omit_defaults=True):
         defaults: the encoded constant defaults of a class. Empty bytes mean an optional key of a
             typed dict.
         added: fields of a class that old records lack. Only a stored shape has them.
+        values: the JSON text of the value of each member of an enum, if the values have one.
+        order: the fields of a named tuple. None for another type.
+        is_root: the class is a `RootModel` of pydantic.
+        encoding: the name of the `TextEncoding` of a `str` or of `bytes`.
+
+    The last four decide only the JSON of a value (`json/model.py`), and not its stored bytes.
     """
 
     kind: str
@@ -140,6 +147,10 @@ class TypeLayout(Struct, omit_defaults=True):
     names: list[str] = []
     defaults: dict[str, bytes] = {}
     added: list[str] = []
+    values: dict[str, str] = {}
+    order: list[str] | None = None
+    is_root: bool = False
+    encoding: str = ""
 
 
 class TextEncoding(NamedTuple):
@@ -167,7 +178,7 @@ class Form:
     native: type | None = None
     #: A value cannot be changed in place, so a transaction need not encode it again.
     is_immutable = True
-    #: Only for the JSON of an argument or a result, such as that of `Base64Bytes`.
+    #: Only for the JSON of a value, such as that of `Base64Bytes`.
     encoding: TextEncoding | None = None
 
     def write(self, value: Any, depth: int) -> Any:
@@ -180,7 +191,7 @@ class Form:
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         """Describe this form. `position` returns the position of the layout of an inner form."""
-        return TypeLayout(self.kind)
+        return TypeLayout(self.kind, encoding=self.encoding.name if self.encoding else "")
 
     def fits(self, plain: Any) -> bool:
         """Return True if `plain` has the fields of this class, or is a member of this enum.
@@ -427,10 +438,6 @@ class EnumForm(Form):
     def fits(self, plain: Any) -> bool:
         return wire_of(plain) == Extension.MEMBER and bytes(plain.data) in self._members
 
-    def members(self) -> list[Enum]:
-        """Return the members that the hint allows, without the sums of flags."""
-        return [*self._members.values()]
-
     def _combine(self, joined: bytes) -> Any:
         """Return the combination of the flags whose names are joined by "|", or raise Mismatch."""
         names = {*joined.split(b"|")} - {b""}
@@ -440,7 +447,8 @@ class EnumForm(Form):
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         kind = "flag" if issubclass(self._enum, Flag) else "enum"
-        return TypeLayout(kind, names=[name.decode() for name in self._members])
+        members = {name.decode(): member for name, member in self._members.items()}
+        return TypeLayout(kind, names=[*members], values=json_values(self._enum, members))
 
 
 def _sums(members: Mapping[str, Enum]) -> set[str]:

@@ -344,6 +344,7 @@ class FieldsForm(Form):
                 for a in self._sorted
                 if a.is_optional or a.default is not MISSING
             },
+            is_root=getattr(self.owner, "__pydantic_root_model__", False),
         )
 
 
@@ -395,6 +396,11 @@ class NamedTupleForm(FieldsForm):
 
     def create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         return self.owner(**values)
+
+    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
+        layout = super().layout(position)
+        layout.order = [attribute.stored_name for attribute in self.attributes]
+        return layout
 
 
 class DataclassForm(FieldsForm):

@@ -191,12 +191,10 @@ class FormBuilder:
         return basic.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
 
     def _with_encoding(self, form: Form, notes: tuple[Any, ...]) -> Form:
-        """Return `form` with the encoding of its JSON. That of a record needs no class."""
-        if self.purpose is Purpose.RECORD:
-            return form
+        """Return `form` with the encoding of its JSON. A record has that of an argument."""
         owner = self._owner
         config = getattr(owner, "model_config", None) or getattr(owner, "__pydantic_config__", {})
-        setting = "val_json_bytes" if self.purpose is Purpose.ARGUMENT else "ser_json_bytes"
+        setting = "ser_json_bytes" if self.purpose is Purpose.RESULT else "val_json_bytes"
         return with_encoding(form, notes, config.get(setting))
 
     def _with_checks(self, form: Form, hint: Any, notes: tuple[Any, ...], place: str) -> Form:
@@ -381,6 +379,13 @@ def plain_hint(hint: Any, place: str) -> Any:
     if len(options) > 1 and all(get_origin(option.hint) is Literal for option in options):
         return Literal[tuple(option.hint for option in options)]
     return options[0].hint if len(options) == 1 else hint
+
+
+def encoding_of(hint: Any, place: str) -> str:
+    """Return the name of the encoding of a hint such as `Base64Bytes`, or ""."""
+    kind, notes = next(iter(_options(hint, (), place)))
+    encoding = with_encoding(SCALARS.get(kind, ANY), notes, None).encoding
+    return encoding.name if encoding else ""
 
 
 def without_none(hint: Any, place: str) -> Any:

@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import re
 import sys
-from base64 import urlsafe_b64decode, urlsafe_b64encode
+from base64 import b64decode, b64encode, urlsafe_b64decode, urlsafe_b64encode
 from binascii import hexlify, unhexlify
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -101,10 +101,12 @@ _RECORD_CHECKS: Final[dict[Any, tuple[str, ...]]] = {
 }
 #: Attributes of metadata that can change a value. `func` is that of a validator.
 _CHANGES: Final = ("func", "strip_whitespace", "to_lower", "to_upper")
-_BYTES_SETTINGS: Final[dict[str | None, TextEncoding]] = {
-    "base64": TextEncoding("base64url", urlsafe_b64encode, urlsafe_b64decode),
-    "hex": TextEncoding("lower-case hex", hexlify, unhexlify),
-}
+_BASE64: Final = TextEncoding("base64", b64encode, b64decode)
+_BASE64_URL: Final = TextEncoding("base64url", urlsafe_b64encode, urlsafe_b64decode)
+_HEX: Final = TextEncoding("lower-case hex", hexlify, unhexlify)
+#: The encodings that a tool can apply without the class, by name.
+ENCODINGS: Final = {each.name: each for each in (_BASE64, _BASE64_URL, _HEX)}
+_BYTES_SETTINGS: Final[dict[str | None, TextEncoding]] = {"base64": _BASE64_URL, "hex": _HEX}
 #: The settings and the decorators of a class that change its JSON.
 _JSON_SETTINGS: Final = (
     "json_encoders",
@@ -157,7 +159,10 @@ def with_encoding(form: Form, notes: tuple[Any, ...], setting: str | None) -> Fo
     """
     encoding = _BYTES_SETTINGS.get(setting) if form.kind == "bytes" else None
     for encoder in (note.encoder for note in notes if is_encoded_text(note)):
-        encoding = TextEncoding(encoder.get_json_format(), encoder.encode, encoder.decode)
+        name = encoder.get_json_format()
+        if pydantic_name(encoder) not in ("Base64Encoder", "Base64UrlEncoder"):
+            name = f"the custom encoding {name}"  # it can call itself "base64", too
+        encoding = TextEncoding(name, encoder.encode, encoder.decode)
     if encoding is None or form.kind not in ("str", "bytes"):
         return form
     encoded = copy(form)

@@ -40,6 +40,8 @@ def keep_unchanged(json_type: JsonType, plain: Any, old: Json, new: Json) -> Jso
 
 
 def _keep_parts(json_type: JsonType, plain: Any, old: Json, new: Json) -> Json:
+    if json_type.is_root and type(plain) is dict and "root" in plain:
+        return _keep_parts(json_type.fields["root"].type, plain["root"], old, new)
     word, _, old_inner = split_mark(old)
     if word:
         if word not in ("as", "maxlen") or type(new) is not dict or new.get(MARK) != old[MARK]:
@@ -50,7 +52,9 @@ def _keep_parts(json_type: JsonType, plain: Any, old: Json, new: Json) -> Json:
         if selected is None:
             return new
         return _keep_parts(json_type.members[selected[0]], selected[1], old, new)
-    if type(old) is not type(new) or split_mark(new)[0]:
+    if json_type.is_array and type(old) is list and not split_mark(new)[0]:
+        return _keep_named_items(json_type, plain, old, new)
+    if type(old) is not type(new) or split_mark(new)[0] or json_type.is_root:
         return new
     if json_type.kind == "class":
         return _keep_fields(json_type, plain, old, new)
@@ -88,6 +92,18 @@ def _keep_fields(json_type: JsonType, plain: dict[Any, Any], old: Json, new: Jso
         except Mismatch as error:
             raise error.inside(f".{name}") from None
     return edited
+
+
+def _keep_named_items(json_type: JsonType, plain: dict[Any, Any], old: Json, new: Json) -> Json:
+    """Like `_keep_fields`, for the array of a named tuple. `new` can also be an object."""
+    old_fields = dict(zip(json_type.fields, old, strict=True))
+    if type(new) is dict:
+        return _keep_fields(json_type, plain, old_fields, new)
+    if type(new) is not list or len(new) > len(old):
+        return new
+    edited = _keep_fields(json_type, plain, old_fields, dict(zip(old_fields, new, strict=False)))
+    # The reader refuses an object with `resets`. Otherwise it could fit another member of a union.
+    return edited if edited.resets else [*edited.values()]
 
 
 def _keep_items(json_type: JsonType, plain: list[Any], old: Json, new: Json) -> Json:

@@ -18,7 +18,7 @@ from hashlib import blake2b
 from typing import Any
 
 from raftify.objects.values.equality import scalar_bytes
-from raftify.objects.values.forms.basic import ANY, pack, wire_of
+from raftify.objects.values.forms.basic import ANY, EnumForm, pack, wire_of
 from raftify.objects.values.forms.classes import MISSING
 from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.json.model import JsonType
@@ -41,15 +41,15 @@ def identity_of(json_type: JsonType, plain: Any) -> bytes:
     if json_type.kind in ("tuple", "frozenset") and type(plain) is list:
         items = [identity_of(json_type.parts[0], item) for item in plain]
         return _digest(json_type.kind, items if json_type.kind == "tuple" else sorted(items))
-    if json_type.enum is not None and _is_its_value(json_type, plain):
-        plain = ANY.write(json_type.enum.read(plain, 0).value, 0)
+    if isinstance(json_type.form, EnumForm) and _is_its_value(json_type, plain):
+        plain = ANY.write(json_type.form.read(plain, 0).value, 0)
     return _identity_of_scalar(plain)
 
 
 def _is_its_value(json_type: JsonType, plain: Any) -> bool:
     """Return True for a named tuple or a member of an `IntEnum`, which equal a plain value."""
-    if json_type.enum is not None:
-        return isinstance(json_type.enum.read(plain, 0), int | str | float)
+    if isinstance(json_type.form, EnumForm) and json_type.values:
+        return isinstance(json_type.form.read(plain, 0), int | str | float)
     return json_type.is_array
 
 

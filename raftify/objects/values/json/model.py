@@ -1,17 +1,12 @@
 """JsonType: describes a type for the conversion between JSON and plain data.
 
-A `JsonType` is built from layouts (`TypeLayout`), so a tool needs only the stored shape. A member
-also has the forms, and `type_of_form` adds what only the class knows:
+A `JsonType` is built from layouts (`TypeLayout`), so a tool needs only the stored shape, and shows
+the JSON that a call takes. For example, `Status.PAID = "paid"` is "paid" in both. A member also has
+the forms, and `type_of_form` adds what only the class knows:
 
 - the Python name of a field that has `StoredAs`,
-- the values of an enum,
-- that a class is a named tuple or a root model,
 - the defaults that are not constant,
-- that a text or bytes are encoded, as in `Base64Bytes`.
-
-The shape cannot have these facts. A release can change them without a switch of the shape, so a
-tool would show those of an earlier release. For example, `Status.PAID = "paid"` is "paid" in a
-call, and "PAID" in an export.
+- the code of an encoder that the program has defined.
 
 Invariants:
 
@@ -21,26 +16,27 @@ Invariants:
 
 from __future__ import annotations
 
-import math
+import json
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from enum import Enum
 from typing import Any, Final
 
 from raftify.errors import MalformedMessage
 from raftify.objects.values.codec import unpack
 from raftify.objects.values.forms.basic import (
     SCALARS,
-    EnumForm,
     Form,
     Mismatch,
+    TextEncoding,
     TypeLayout,
     forms_in,
     layouts_of,
     wire_of,
 )
-from raftify.objects.values.forms.classes import EXTRA, MISSING, FieldsForm, NamedTupleForm
+from raftify.objects.values.forms.classes import EXTRA, MISSING, FieldsForm
+from raftify.objects.values.forms.pydantic_types import ENCODINGS
 from raftify.objects.values.forms.scalars import Extension
+from raftify.objects.values.keys import KeyLayout
 from raftify.objects.values.plain import is_fixed_tuple
 
 #: The kinds of containers with any number of items. A union prefers the first one.
@@ -83,8 +79,11 @@ class JsonType:
         members: of a union, by their tags. A member without a tag has ":" and its kind.
         names: the stored names of an enum's members, or the `ascii` of a `Literal`'s values.
         form: is None without the class.
-        enum: the form of an enum whose JSON is the value of a member, and not its name.
-        values: the plain data of the members of `enum`, by their values.
+        values: the values of an enum's members, by stored name. It is empty if the JSON of a member
+            is its name. After a rollback, it lacks the members of the newer release.
+        names_by_value: the reverse of `values`.
+        is_encoded: the JSON of a `str` or of `bytes` has an encoding, such as base64.
+        encoding: is None if only the class has its code.
         is_fixed_tuple: it has one part for each item.
         is_array: the class is a named tuple, whose JSON is an array.
         is_root: the class is a root model, whose JSON is that of its only field.
@@ -98,8 +97,10 @@ class JsonType:
     members: dict[str, JsonType] = field(default_factory=dict)
     names: list[str] = field(default_factory=list)
     form: Form | None = None
-    enum: EnumForm | None = None
-    values: dict[object, Any] = field(default_factory=dict)
+    values: dict[str, Any] = field(default_factory=dict)
+    names_by_value: dict[object, str] = field(default_factory=dict)
+    is_encoded: bool = False
+    encoding: TextEncoding | None = None
     is_fixed_tuple: bool = False
     is_array: bool = False
     is_root: bool = False
@@ -155,8 +156,14 @@ def type_of_layouts(layouts: list[TypeLayout]) -> JsonType:
     """Return the type of the first layout, or raise MalformedMessage."""
     try:
         return _types_of(layouts)[0]
-    except (LookupError, Mismatch):
+    except (LookupError, ValueError, RecursionError, Mismatch):
         raise MalformedMessage("the stored shape has an invalid type") from None
+
+
+def type_of_key(key: KeyLayout) -> JsonType:
+    """Return the type of a key that is not a tuple, or raise MalformedMessage."""
+    layout = TypeLayout(key.kind, names=[*key.members], values=key.values, encoding=key.encoding)
+    return type_of_layouts([layout])
 
 
 def type_of_form(root: Form) -> JsonType:
@@ -166,11 +173,9 @@ def type_of_form(root: Form) -> JsonType:
         if json_type is ANY_TYPE:
             continue
         json_type.form = form
+        json_type.encoding = form.encoding
         if isinstance(form, FieldsForm):
             _add_class(json_type, form)
-        elif isinstance(form, EnumForm) and all(map(_has_json_value, _members_of(form))):
-            json_type.enum = form
-            json_type.values = {member.value: form.write(member, 0) for member in form.members()}
     return types[0]
 
 
@@ -182,8 +187,25 @@ def _types_of(layouts: list[TypeLayout]) -> list[JsonType]:
     for json_type, layout in zip(types, layouts, strict=True):
         if json_type is not ANY_TYPE:
             json_type.names = layout.names
+            _add_json(json_type, layout)
             _add_parts(json_type, layout, {name: types[at] for name, at in layout.parts.items()})
     return types
+
+
+def _add_json(json_type: JsonType, layout: TypeLayout) -> None:
+    """Add what decides only the JSON. Raise ValueError for an invalid layout."""
+    if layout.kind in ("enum", "flag"):
+        allowed = (int,) if layout.kind == "flag" else (str, int, float, bool)
+        json_type.values = {name: json.loads(text) for name, text in layout.values.items()}
+        if any(type(value) not in allowed for value in json_type.values.values()):
+            raise ValueError("a member has an invalid value")
+        json_type.names_by_value = {value: name for name, value in json_type.values.items()}
+    elif layout.kind in ("str", "bytes"):
+        json_type.is_encoded = bool(layout.encoding)
+        json_type.encoding = ENCODINGS.get(layout.encoding)
+    elif layout.kind == "class":
+        json_type.is_array = layout.order is not None
+        json_type.is_root = layout.is_root and layout.parts.keys() == {"root"}
 
 
 def _add_parts(json_type: JsonType, layout: TypeLayout, parts: dict[str, JsonType]) -> None:
@@ -194,7 +216,10 @@ def _add_parts(json_type: JsonType, layout: TypeLayout, parts: dict[str, JsonTyp
         json_type.members = parts
     elif layout.kind == "class":
         json_type.has_extra = parts.pop(EXTRA, None) is not None
-        for name, part in parts.items():
+        # After a rollback, `order` lacks the fields of the newer release.
+        ordered = [name for name in layout.order or () if name in parts]
+        for name in dict.fromkeys([*ordered, *parts]):
+            part = parts[name]
             data = layout.defaults.get(name)
             default = unpack(data) if data else MISSING
             json_type.fields[name] = JsonField(name, part, default, is_required=data is None)
@@ -215,18 +240,6 @@ def _add_class(json_type: JsonType, form: FieldsForm) -> None:
             each = stored[attribute.stored_name]
             each.is_required = form.needs_from_json(attribute)
             json_type.fields[attribute.name] = each
-    json_type.is_array = isinstance(form, NamedTupleForm)
-    json_type.is_root = getattr(form.owner, "__pydantic_root_model__", False)
-
-
-def _members_of(form: EnumForm) -> list[Enum]:
-    kind: Any = form.types[0]
-    return [*kind.__members__.values()]
-
-
-def _has_json_value(member: Enum) -> bool:
-    value = member.value
-    return math.isfinite(value) if type(value) is float else type(value) in (str, int, bool)
 
 
 def describe_type(json_type: JsonType, *, marks_defaults: bool = False) -> str:
@@ -273,6 +286,4 @@ def _describe(
 
 def choices_of(json_type: JsonType) -> list[str]:
     """Return the texts of the values that an enum or a `Literal` allows."""
-    if json_type.enum is None:
-        return json_type.names
-    return [*map(repr, json_type.values)]
+    return [*map(repr, json_type.values.values())] or json_type.names

@@ -411,8 +411,8 @@ def preferred(union: JsonType, fitting: Iterable[str]) -> str | None:
         if kinds.keys() == {*pair}:
             return kinds[pair[0]]
     # With `use_enum_values`, a pydantic model holds the value of a member, which is a `Literal`.
-    literals = [name for name, member in members.items() if member.names and not member.enum]
-    if len(members) == 2 and len(literals) == 1 and any(m.enum for m in members.values()):
+    literals = [name for name, member in members.items() if member.names and not member.values]
+    if len(members) == 2 and len(literals) == 1 and any(m.values for m in members.values()):
         return literals[0]
     return None
 

@@ -7,8 +7,7 @@ A tool such as `raftify-cli` has only the bytes and the stored shape. For exampl
     accounts.show_value(old)                              # {"balance": 5, "frozen": False}
     new = accounts.parse_value('{"balance": 7, "frozen": false}', old)
 
-The shape has only stored names. So a field with `StoredAs` has its stored name, a member of an enum
-has its name instead of its value, and a named tuple in a record is an object (`model.py`).
+The JSON is that of a call (`model.py`), except that a field with `StoredAs` has its stored name.
 
 Invariants:
 
@@ -20,16 +19,19 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
+
+from msgspec.msgpack import Ext
 
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.objects.values.codec import unpack
 from raftify.objects.values.forms.basic import ANY, Mismatch, pack
 from raftify.objects.values.forms.budget import OverBudget
+from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.json.edits import keep_unchanged
-from raftify.objects.values.json.model import JsonType, describe_type, type_of_layouts
+from raftify.objects.values.json.model import JsonType, describe_type, type_of_key, type_of_layouts
 from raftify.objects.values.json.reader import JsonReader
 from raftify.objects.values.json.scalars import write_scalar
 from raftify.objects.values.json.text import Json, parse_json
@@ -107,6 +109,7 @@ class KeyJson:
         self._name = name
         self._layout = layout
         self._codec = KeyCodec(layout, name)
+        self._types = [*map(type_of_key, _flat(layout))]
 
     def describe(self) -> str:
         """Return the hint of the keys, such as `tuple[str, int]`."""
@@ -114,7 +117,7 @@ class KeyJson:
 
     def show(self, key: bytes, offset: int = 0) -> Json:
         """Return the key that begins at `offset`, or raise MalformedMessage."""
-        return _show_key(self._layout, self._codec.unpack(key, offset))
+        return _show_key(self._layout, self._codec.unpack(key, offset), iter(self._types))
 
     def parse(self, text: str | bytes) -> bytes:
         """Return the bytes of the key with the JSON `text`, or raise ConfigError."""
@@ -144,20 +147,30 @@ class KeyJson:
 
 def _flat(layout: KeyLayout) -> list[KeyLayout]:
     """Return the items of a key, with nested tuples flattened."""
-    return [inner for part in layout.parts for inner in _flat(part)] or [layout]
+    if layout.kind != "tuple":
+        return [layout]
+    return [inner for part in layout.parts for inner in _flat(part)]
 
 
 def _describe_key(layout: KeyLayout) -> str:
-    inner = ", ".join([*map(_describe_key, layout.parts)] or layout.members)
-    return f"{layout.kind}[{inner}]" if inner else layout.kind
-
-
-def _show_key(layout: KeyLayout, key: Any) -> Json:
     if layout.kind == "tuple":
-        return [*map(_show_key, layout.parts, key)]
-    if layout.kind in ("enum", "str"):
-        return key
-    return write_scalar(JsonType(layout.kind), ANY.write(key, 0)).json
+        return f"tuple[{', '.join(map(_describe_key, layout.parts))}]"
+    return describe_type(type_of_key(layout))
+
+
+def plain_of_key(json_type: JsonType, item: Any) -> Any:
+    """Return the plain data for an item of a key that was decoded without the class."""
+    if json_type.kind == "enum":
+        return Ext(Extension.MEMBER.value, item.encode())
+    return ANY.write(item, 0)
+
+
+def _show_key(layout: KeyLayout, key: Any, types: Iterator[JsonType]) -> Json:
+    """Return the JSON of a key. `types` yields the type of each of its items."""
+    if layout.kind == "tuple":
+        return [_show_key(part, item, types) for part, item in zip(layout.parts, key, strict=True)]
+    json_type = next(types)
+    return write_scalar(json_type, plain_of_key(json_type, key)).json
 
 
 def _pack_key(layout: KeyLayout, value: Json) -> bytes:
@@ -165,8 +178,8 @@ def _pack_key(layout: KeyLayout, value: Json) -> bytes:
         if type(value) is not list or len(value) != len(layout.parts):
             raise Mismatch(f"expected an array with {len(layout.parts)} items")
         return b"".join(map(_pack_key, layout.parts, value))
-    plain = JsonReader().read(JsonType(layout.kind, names=[*layout.members]), value)
-    key = value if layout.kind == "enum" else ANY.read(plain, 0)
+    plain = JsonReader().read(type_of_key(layout), value)
+    key: Any = bytes(plain.data).decode() if layout.kind == "enum" else ANY.read(plain, 0)
     if layout.kind == "datetime" and key.tzinfo is None:
         raise Mismatch("a datetime needs an offset, as in 2030-01-31T12:00Z")
     try:
@@ -176,6 +189,11 @@ def _pack_key(layout: KeyLayout, value: Json) -> bytes:
 
 
 def _pack_word(layout: KeyLayout, word: str) -> bytes:
-    is_mark = layout.kind == "bytes" and word.replace(" ", "").startswith('{"$raftify"')
-    is_json = is_mark or layout.kind in ("int", "float", "bool")
-    return _pack_key(layout, parse_json(word) if is_json else word)
+    can_have_mark = layout.kind in ("bytes", "enum") or bool(layout.encoding)
+    is_mark = can_have_mark and word.replace(" ", "").startswith('{"$raftify"')
+    if is_mark or layout.kind in ("int", "float", "bool"):
+        return _pack_key(layout, parse_json(word))
+    if layout.values and word not in type_of_key(layout).names_by_value:
+        with suppress(Mismatch):  # the value of a member can be a number
+            return _pack_key(layout, parse_json(word))
+    return _pack_key(layout, word)

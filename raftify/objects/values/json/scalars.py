@@ -24,18 +24,20 @@ from __future__ import annotations
 
 import ipaddress
 import math
+import operator
 import re
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
+from functools import reduce
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from msgspec.msgpack import Ext
 
-from raftify.objects.values.forms.basic import EnumForm, Mismatch, TextEncoding, wire_of
+from raftify.objects.values.forms.basic import Mismatch, wire_of
 from raftify.objects.values.forms.budget import MAX_EXPONENT, MAX_NUMBER_BYTES
 from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.forms.zones import StoredZone, zone_named
@@ -87,8 +89,8 @@ def read_scalar(json_type: JsonType, value: Json) -> Any:
         return _read_secret(kind, value)
     if kind not in SCALAR_FORMS:
         return _read_text_class(json_type, value)
-    if json_type.form is not None and json_type.form.encoding is not None:
-        return _read_encoded(kind, json_type.form.encoding, value)
+    if json_type.is_encoded:
+        return _read_encoded(json_type, value)
     scalar = _read_marked(kind, value) if isinstance(value, dict) else _READERS[kind](value)
     is_huge = type(scalar) is int and abs(scalar) >= _TOO_MANY_DIGITS
     if json_type.names and (is_huge or ascii(scalar) not in json_type.names):
@@ -101,14 +103,14 @@ def write_scalar(json_type: JsonType, plain: Any) -> Written:
     kind = json_type.kind
     if kind in SECRETS:
         return Written(HIDDEN, "JSON hides a secret: return `get_secret_value()`")
-    if json_type.form is not None and (encoding := json_type.form.encoding) is not None:
-        return Written(encoding.encode(plain.encode() if kind == "str" else plain).decode())
+    if json_type.is_encoded:
+        return _write_encoded(json_type, plain.encode() if kind == "str" else plain)
     if form := SCALAR_FORMS.get(kind):
         return _write_value(kind, form.read(plain, 0), plain)
-    if json_type.enum is not None:
-        return Written(json_type.enum.read(plain, 0).value)
     try:
         text = bytes(plain.data).decode()
+        if json_type.values:
+            return _write_member(json_type, text)
         return Written(int(text) if kind == "ByteSize" else text)
     except ValueError:
         raise Mismatch(f"invalid {kind:.60}") from None
@@ -123,6 +125,23 @@ def scalar_of(plain: Any) -> JsonType:
         if wire in SCALAR_FORMS[kind].wires:
             return JsonType(kind)
     raise Mismatch("the data has an unknown type")
+
+
+def _write_member(json_type: JsonType, text: str) -> Written:
+    """Return the JSON of the member, or of the combination of flags, that is stored as `text`."""
+    values = json_type.values
+    if text in values:
+        return Written(values[text])
+    names = {*text.split("|")} - {""}
+    if json_type.kind == "flag" and names <= values.keys():
+        return Written(reduce(operator.or_, [values[name] for name in names], 0))
+    return Written(marked("name", text), "its enum does not have this member")
+
+
+def _write_encoded(json_type: JsonType, data: bytes) -> Written:
+    if json_type.encoding is None:
+        return Written(marked("hex", data.hex()), "only the class has its encoder")
+    return Written(json_type.encoding.encode(data).decode())
 
 
 def _write_value(kind: str, value: Any, plain: Any) -> Written:
@@ -356,47 +375,53 @@ def _expected_choices(json_type: JsonType) -> str:
 
 def _read_member(json_type: JsonType, value: Json) -> Any:
     """Return the plain data of a member of an enum, or of a combination of flags."""
-    if json_type.enum is not None:
-        plain = _member_with_value(json_type, json_type.enum, value)
-        if plain is not None:
-            return plain
-    elif type(value) is str:
-        names = {*value.split("|")} - {""} if json_type.kind == "flag" else {value}
-        if names.issubset(json_type.names):
+    word, _, marked_text = split_mark(value)
+    if word == "name":
+        text = marked_text
+    else:
+        text = _name_for_value(json_type, value) if json_type.values else value
+    if type(text) is str:
+        names = {*text.split("|")} - {""} if json_type.kind == "flag" else {text}
+        if all(name in json_type.values or name in json_type.names for name in names):
             return Ext(Extension.MEMBER.value, "|".join(sorted(names)).encode())
     sums = ", or a combination of them" if json_type.kind == "flag" else ""
     raise Mismatch(_expected_choices(json_type) + sums)
 
 
-def _member_with_value(json_type: JsonType, form: EnumForm, value: Json) -> Any:
-    """Return the plain data of the member with `value`, or None.
+def _name_for_value(json_type: JsonType, value: Json) -> str | None:
+    """Return the stored name of the member with `value`, or the joined names of flags.
 
     The class of the enum is not called with `value`, because its `_missing_` could choose any
     member.
     """
     if type(value) is Decimal:
         value = _read_float(value)
-    if type(value) in (str, int, float, bool) and (plain := json_type.values.get(value)):
+    if type(value) in (str, int, float, bool) and value in json_type.names_by_value:
+        name = json_type.names_by_value[value]
         # Python regards True as equal to 1.
-        is_bool = type(form.read(plain, 0).value) is bool
-        return plain if is_bool == (type(value) is bool) else None
+        is_bool = type(json_type.values[name]) is bool
+        return name if is_bool == (type(value) is bool) else None
     if json_type.kind != "flag" or type(value) is not int:
         return None
-    combined = form.types[0](0)
-    for member in form.members():
-        if member.value & value == member.value:
-            combined |= member
-    return form.write(combined, 0) if combined.value == value else None
+    flags = {name: bits for name, bits in json_type.values.items() if bits and bits & value == bits}
+    return "|".join(flags) if reduce(operator.or_, flags.values(), 0) == value else None
 
 
-def _read_encoded(kind: str, encoding: TextEncoding, value: Json) -> str | bytes:
+def _read_encoded(json_type: JsonType, value: Json) -> str | bytes:
     """Return the value of a type such as `Base64Bytes`."""
-    text = read_text(value).encode()
+    encoding = json_type.encoding
     with suppress(ValueError):
-        data = encoding.decode(text)
-        # A decoder of base64 skips the characters that it does not know.
-        if encoding.encode(data).rstrip(b"=") == text.rstrip(b"="):
-            return data.decode() if kind == "str" else data
+        if split_mark(value)[0] == "hex":
+            data = bytes.fromhex(read_text(value["value"]))
+            return data.decode() if json_type.kind == "str" else data
+        if encoding is not None:
+            text = read_text(value).encode()
+            data = encoding.decode(text)
+            # A decoder of base64 skips the characters that it does not know.
+            if encoding.encode(data).rstrip(b"=") == text.rstrip(b"="):
+                return data.decode() if json_type.kind == "str" else data
+    if encoding is None:
+        raise Mismatch('only the class has its encoder: give the value with the mark "hex"')
     raise Mismatch(f"expected a string in {encoding.name}")
 
 

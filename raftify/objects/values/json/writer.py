@@ -71,8 +71,7 @@ class JsonWriter:
     def write(self, json_type: JsonType, plain: Any, depth: int = 0) -> Json:
         """Return the JSON for `plain`. Raise Mismatch or OverBudget for invalid data."""
         kind = json_type.kind
-        form = json_type.form
-        if type(plain) is _NATIVE.get(kind) and (form is None or form.encoding is None):
+        if type(plain) is _NATIVE.get(kind) and not json_type.is_encoded:
             return plain
         if type(plain) is float and kind == "float" and math.isfinite(plain):
             return plain
@@ -193,7 +192,12 @@ class JsonWriter:
         if type(plain) is not dict:
             return self._write_unknown(plain, depth - 1)
         if json_type.is_root:
-            return self.write(json_type.fields["root"].type, plain["root"], depth)
+            root = json_type.fields["root"]
+            if (item := plain.get("root", root.default)) is MISSING:
+                return self._write_unknown(plain, depth - 1)
+            if "root" not in plain:
+                self._count_default(item)
+            return self.write(root.type, item, depth)
         shown: dict[str, Json] = {}
         for name in _field_order(json_type, plain):
             each = json_type.fields[name]
@@ -208,7 +212,8 @@ class JsonWriter:
                 raise error.inside(f".{name}") from None
         if not plain.keys() <= json_type.fields.keys():
             self._add_others(json_type, plain, shown, depth)
-        return [*shown.values()] if json_type.is_array else shown
+        is_array = json_type.is_array and shown.keys() == json_type.fields.keys()
+        return [*shown.values()] if is_array else shown
 
     def _count_default(self, plain: Any) -> None:
         self._default_values += len(pack(plain)) if isinstance(plain, list | dict) else 1
@@ -236,7 +241,7 @@ class JsonWriter:
 def _field_order(json_type: JsonType, plain: dict[Any, Any]) -> list[str]:
     """Return the names of the fields. A typed dict has the order of its value."""
     fields = json_type.fields
-    if json_type.form is None:
+    if json_type.form is None and not json_type.is_array:
         if plain.keys() == fields.keys():  # optimized: the record is of this release
             return [*plain]
         return [*dict.fromkeys([*(name for name in plain if name in fields), *fields])]
@@ -268,11 +273,14 @@ def write_untyped(plain: Any, depth: int = 0) -> Json:
             if not _is_list_of_fields(plain, key, item)
         ]
         shown = {key if type(key) is str else dump_json(key): item for key, item in pairs}
-        return shown if len(shown) == len(pairs) else marked("pairs", pairs)
+        has_members = any(type(key) is dict and key.get(MARK) == "name" for key, _ in pairs)
+        return shown if len(shown) == len(pairs) and not has_members else marked("pairs", pairs)
     if wire is list:
         items = [item for item in plain if wire_of(item) != Extension.MAXLEN]
         return [write_untyped(item, deeper(depth)) for item in items]
     value = write_scalar(scalar_of(plain), plain).json
+    if wire == Extension.MEMBER:  # without the mark, the name would look like the value
+        return marked("name", value)
     # The bytes of a time serve only to write it back.
     return split_mark(value)[2] if wire in (Extension.TIME, Extension.DATETIME) else value
 
