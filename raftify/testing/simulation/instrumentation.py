@@ -60,6 +60,7 @@ class InstrumentedNode(RaftNode[Machine_co]):
 
     def __init__(self, hooks: Hooks, **parts: Any) -> None:
         self._hooks = hooks
+        self._stream_ids = 0
         super().__init__(**parts)
 
     def write_stalled_seconds(self) -> float:
@@ -69,6 +70,12 @@ class InstrumentedNode(RaftNode[Machine_co]):
         return self.context.activity.last_contact_seconds(
             node_id, asyncio.get_running_loop().time()
         )
+
+    def _new_stream_id(self) -> str:
+        """The id gets into the trace. The time makes it differ from those of earlier processes."""
+        self._stream_ids += 1
+        source = Random(f"{asyncio.get_running_loop().time()}/{self._stream_ids}")
+        return source.randbytes(16).hex()
 
     def _wall_clock(self) -> float:
         return WALL_CLOCK_START + self.wall_clock_offset + asyncio.get_running_loop().time()

@@ -47,7 +47,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
@@ -381,7 +380,7 @@ class ServiceHost:
         if message is None and step.done():
             return StreamPart("", None)  # the iterator has ended
         # A new id for each part: another client cannot guess it, and a repeated read is an error.
-        stream_id = secrets.token_hex(16)
+        stream_id = self._context.new_stream_id()
         stream.last_read = loop.time()
         self._idle[stream_id] = stream
         return StreamPart(stream_id, message)

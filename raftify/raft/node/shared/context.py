@@ -166,6 +166,8 @@ class NodeContext:
     wall_clock: Callable[[], float]
     #: Returns the seconds of a monotonic clock that continues while the machine is suspended.
     boot_clock: Callable[[], float]
+    #: Returns an id that no client can guess.
+    new_stream_id: Callable[[], str]
 
     def majority_clock(self) -> tuple[float, float] | None:
         """See `Raft.majority_clock`."""
