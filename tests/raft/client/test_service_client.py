@@ -87,7 +87,7 @@ def test_invalid_addresses_are_rejected(address: str) -> None:
 
 
 def test_an_empty_list_of_addresses_is_rejected() -> None:
-    with pytest.raises(ConfigError, match="at least one"):
+    with pytest.raises(ConfigError, match="is empty: give the"):
         create_client([])
 
 

@@ -194,7 +194,7 @@ async def test_rejected_commands_change_nothing(tmp_path: Path, cli: CliProcess)
         (("member", "add", "a:1", "2=no/where"), "address 'no/where'"),
         (("member", "add", "a:1", "2=b:1", "2=c:1"), "node 2 occurs twice"),
         (("member", "add", "no/where", "2=b:1"), "address 'no/where'"),
-        (("member", "add", "a:1,", "2=b:1"), "address ''"),
+        (("member", "add", "a:1,", "2=b:1"), "has an empty address"),
         (("member", "add", "a:1", "9" * 5000 + "=b:1"), "is not a whole number"),
         (("member", "add-learner", "a:1", "2=\x1b[2J:1"), "address"),
         (("member", "promote", "a:1", "-1"), "'-1' is not a whole number"),

@@ -269,7 +269,7 @@ def test_recover_asks_the_members(run: Run, nodes: Nodes, message: str) -> None:
 def test_recover_asks_the_members_again_after_the_confirmation(run: Run) -> None:
     create_survivor(Path("data").absolute())
     nodes: Nodes = {}
-    with patch("raftify.cli.commands.recover._confirm", lambda: nodes.update(member(leader_id=3))):
+    with patch("raftify.cli.commands.recover.confirm", lambda _: nodes.update(member(leader_id=3))):
         code, output = run("recover data", nodes)
     assert (code, "has a leader" in output) == (1, True)
 
