@@ -53,7 +53,8 @@ class Steps:
         await self._verify()
         if not self._arguments.only_upgrade:
             await self._measure(SWEEP, self._sweep)
-            await self._verify()
+            if not self._arguments.sweep_seconds:  # otherwise only some records have new codes
+                await self._verify()
 
     async def _predict(self) -> None:
         start = perf_counter()
@@ -119,7 +120,7 @@ class Steps:
     async def _sweep(self) -> dict[str, float]:
         cluster = self._cluster
         term = cluster.term
-        await self._client.call("recode_all", timeout=TIMEOUT)
+        await self._client.call("recode_all", self._arguments.sweep_seconds, timeout=TIMEOUT)
         await cluster.find_leader()
         return {ELECTIONS: cluster.term - term}
 
