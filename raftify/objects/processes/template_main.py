@@ -469,6 +469,8 @@ def _end_with_template(pipe: int) -> None:
 
 def _kill_group(pid: int) -> None:
     """Kill a child that is not reaped yet, and its programs."""
-    for kill in (os.kill, os.killpg):  # the child can have left its group
+    # The group comes first. After the end of the member, the kernel can kill the template between
+    # the two calls, and the pipe of a dead child no longer ends its programs.
+    for kill in (os.killpg, os.kill):  # the child can have left its group
         with suppress(OSError):
             kill(pid, signal.SIGKILL)
