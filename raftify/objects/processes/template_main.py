@@ -11,7 +11,7 @@ fallback, the template sends SIGKILL after 0.5 s. It answers with the exit code 
 
 A child can have started programs, for example with `subprocess.run`. So each child has a process
 group, which is killed when the child ends. If the template is killed, it cannot do that. So it
-holds the write end of a pipe for each child, and Linux kills the group when that end is closed.
+holds a pipe for each child, and Linux kills the group when the write end is closed.
 
 Invariants:
 
@@ -214,6 +214,8 @@ class _Child:
     file: int
     #: The write end of the pipe whose end kills the process group of the child, or -1.
     pipe: int = -1
+    #: Its read end. Linux sends the signal only while it is open, and the child can end first.
+    pipe_input: int = -1
     #: The child has got SIGUSR2.
     is_ending: bool = False
     #: See `Ending.memory`.
@@ -231,6 +233,7 @@ class _Child:
         os.close(self.file)
         if self.pipe >= 0:
             os.close(self.pipe)
+            os.close(self.pipe_input)
 
 
 class _Children:
@@ -356,27 +359,26 @@ class _Children:
             for descriptor in logs:
                 only_for_child.callback(os.close, descriptor)
             try:
-                pipe, child.pipe = os.pipe()
-                only_for_child.callback(os.close, pipe)
+                child.pipe_input, child.pipe = os.pipe()
                 pid = os.fork()
             except OSError as error:
                 child.answer(Forked(errno=error.errno or errno.EAGAIN))
                 child.close()
                 return
             if pid == 0:
-                self._run_child(child, template, logs, pipe)
+                self._run_child(child, template, logs)
         with suppress(OSError):
             os.setpgid(pid, pid)  # the child does the same, but it may not have run yet
         self._children[pid] = child
         self._guard.check_at = 0.0  # the interval depends on the number of children
         child.answer(Forked(pid))
 
-    def _run_child(self, child: _Child, template: int, logs: Sequence[int], pipe: int) -> NoReturn:
+    def _run_child(self, child: _Child, template: int, logs: Sequence[int]) -> NoReturn:
         """Run the program of a new child. This is called in the child."""
         try:
             os.lseek(child.file, POSITION_BYTES, os.SEEK_SET)
             self._close_in_child(child)
-            _end_with_template(pipe)
+            _end_with_template(child.pipe_input)
             # If the template has ended before that call, no signal would end this child.
             if os.getppid() == template:
                 _let_signals_end_forks()
@@ -469,8 +471,6 @@ def _end_with_template(pipe: int) -> None:
 
 def _kill_group(pid: int) -> None:
     """Kill a child that is not reaped yet, and its programs."""
-    # The group comes first. After the end of the member, the kernel can kill the template between
-    # the two calls, and the pipe of a dead child no longer ends its programs.
     for kill in (os.killpg, os.kill):  # the child can have left its group
         with suppress(OSError):
             kill(pid, signal.SIGKILL)

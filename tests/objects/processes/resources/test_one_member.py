@@ -237,3 +237,18 @@ async def test_a_killed_member_leaves_no_process(tmp_path: Path) -> None:
         pids = descendants(member.pid)
         os.kill(member.pid, signal.SIGKILL)
         await eventually(lambda: not any(map(is_alive, pids)))
+
+
+@pytest.mark.long
+async def test_programs_also_end_if_their_child_ends_before_the_template(tmp_path: Path) -> None:
+    """The kernel ends the processes of a killed member in no fixed order."""
+    async with run_member(tmp_path / "data") as member:
+        template = await member.template()
+        call, pids = await member.start_programs(tmp_path / "command")
+        call.cancel()
+        child = await pid_in(tmp_path / "command")
+        os.kill(template, signal.SIGSTOP)
+        os.kill(child, signal.SIGKILL)
+        await eventually(lambda: not is_alive(child))
+        os.kill(member.pid, signal.SIGKILL)
+        await eventually(lambda: not any(map(is_alive, pids)))
