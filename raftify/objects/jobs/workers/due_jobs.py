@@ -37,6 +37,8 @@ from raftify.objects.prefixes import DUE_JOBS_PREFIX
 from raftify.objects.store.jobs import MAX_NAME_BYTES, Jobs, Queues
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
+from raftify.objects.watch.observer import Observer
+from raftify.raft.api.raft import Raft
 
 #: Seconds after which a worker gets a signal without a due job.
 _IDLE_SECONDS: Final = 10.0
@@ -74,11 +76,12 @@ class DueJobs:
 
     def __init__(
         self,
-        replica: Replica,
+        raft: Raft[Replica],
         clocks: Callable[[], tuple[float, float]],
         read: Callable[[Callable[[Reader], DueCount]], Awaitable[DueCount]],
         interval: float,
     ) -> None:
+        self._observer = Observer(raft)
         self._clocks = clocks
         self._read = read
         self._interval = interval
@@ -94,7 +97,7 @@ class DueJobs:
         #: An entry has added or removed a job since the start of the last count.
         self._is_stale = False
         self._has_ended = False
-        replica.on_job_count = self._on_job_count
+        raft.state_machine().on_job_count = self._on_job_count
 
     async def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
         """Yield the signals for a `due_jobs_request`. Raise NodeStopped when the member stops."""
@@ -102,13 +105,14 @@ class DueJobs:
             raise Rejected(f"the name of an effect has at most {MAX_NAME_BYTES} bytes")
         effect = data[len(DUE_JOBS_PREFIX) :].decode(errors="replace")
         signaled_at = -1
-        while not self._has_ended:
-            if self._unsignaled[effect] and signaled_at < self._counts:
-                self._unsignaled[effect] -= 1
-            else:
-                await self._wait(effect)
-            signaled_at = self._counts
-            yield b"due"
+        async with self._observer:
+            while not self._has_ended:
+                if self._unsignaled[effect] and signaled_at < self._counts:
+                    self._unsignaled[effect] -= 1
+                else:
+                    await self._wait(effect)
+                signaled_at = self._counts
+                yield b"due"
         raise NodeStopped("this member is stopping")
 
     async def run(self) -> None:

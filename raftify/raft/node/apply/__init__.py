@@ -1,6 +1,7 @@
 """Calls the user's state machine: committed entries, restored snapshots and reads.
 
 applier.py            decides which entries or which snapshot the state machine receives next
+delay.py              collects the entries that no call waits for, to apply them together
 runner.py             makes each call of the state machine, one at a time
 condition.py          knows whether the state may be read, saved or used by a leader
 state_comparison.py   compares the digests of the members, and reacts to a difference

@@ -21,7 +21,8 @@ Example: a follower steps an append with entry 7. Ready 12 contains the entry an
 loop passes the entry to `LogWriter`, keeps the response, and continues with other work. When Ready
 12 is durable, a later iteration sends the response. When entry 7 is committed, another Ready
 contains it. The loop passes it to `ConfChangeApplier`, in case it changes the membership, and then
-queues it for `Applier`. A leader sends its appends at once, while it writes the same entries.
+through `ApplyDelay` to `Applier`. A leader sends its appends at once, while it writes the same
+entries.
 
 The loop also starts the log of a new node with the first membership (`bootstrap`, `first_log`), and
 starts an election on request (`campaign_when_idle`).
@@ -48,6 +49,7 @@ from raftify.core.ready import Ready
 from raftify.core.types import Message, MessageType, Role, Snapshot
 from raftify.errors import MalformedMessage, OutcomeUnknown, RaftifyError, Rejected
 from raftify.raft.node.apply.applier import Applier
+from raftify.raft.node.apply.delay import ApplyDelay
 from raftify.raft.node.loop.catch_up import CatchUpPacer
 from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
 from raftify.raft.node.loop.conf_applier import ConfChangeApplier
@@ -106,6 +108,7 @@ class RaftLoop:
         log: WriteBehindLog,
         writer: LogWriter,
         applier: Applier,
+        delay: ApplyDelay,
         conf_changes: ConfChangeApplier,
         requests: RequestQueue,
         quota: StorageQuota,
@@ -116,6 +119,7 @@ class RaftLoop:
         self._log = log
         self._writer = writer
         self._applier = applier
+        self._delay = delay
         self._conf_changes = conf_changes
         self._requests = requests
         self._quota = quota
@@ -376,8 +380,8 @@ class RaftLoop:
         )
         self._raw.advance_append_async(ready)
         if committed:
-            self._applier.enqueue(committed)
             self._advance_applied(conf_applied)
+            self._delay.on_committed(committed, is_awaited=self._raw.role is Role.LEADER)
 
     def _begin_snapshot(self, snapshot: Snapshot) -> Membership | None:
         """Apply the membership of a received snapshot, and pause the applier until the restore."""
@@ -385,6 +389,7 @@ class RaftLoop:
             return None
         membership = SnapshotDescriptor.decode(snapshot.data).membership
         self._conf_changes.membership = membership
+        self._delay.end()
         self._applier.pause_for_snapshot(snapshot.metadata.index)
         return membership
 
@@ -393,7 +398,6 @@ class RaftLoop:
         # core does not wait for the state machine, which may be slow.
         self._state.conf_applied_index = max(self._state.conf_applied_index, index)
         self._raw.advance_apply_to(index)
-        self._applier.advance_to(self._state.conf_applied_index)
 
     def _process_persisted(self) -> None:
         """Complete the Readies that are durable now."""
@@ -409,6 +413,7 @@ class RaftLoop:
                 self._state.durable_membership = membership
             if snapshot is not None:
                 self._applier.restore(snapshot)
+                self._applier.advance_to(snapshot.metadata.index)
                 self._advance_applied(snapshot.metadata.index)
             if messages:
                 self._transport.send(messages)
