@@ -98,9 +98,12 @@ _AT_ONCE_BYTES: Final = 128 << 10
 _STEP_BYTES: Final = 256 << 10
 #: Writes free this multiple of their size, so that the freeing is faster than the writing.
 _FREED_PER_WRITTEN: Final = 2
-#: A thread syncs a large file after about this number of changed bytes. Otherwise the kernel writes
-#: the changes of half a minute at once, and the syncs of the log wait for them.
-_UNSYNCED_BYTES: Final = 16 << 20
+#: A thread syncs a file above this size. Otherwise the kernel writes the changes of half a minute
+#: at once, and the syncs of the log wait for them.
+_LARGE_FILE_BYTES: Final = 32 << 20
+#: The changed bytes after which such a sync begins. The syncs of the log also wait for this one, so
+#: it must be short. A disk with 100 MB/s writes these bytes in 20 ms.
+_UNSYNCED_BYTES: Final = 2 << 20
 #: The errors of LMDB that mean a damaged file.
 _DAMAGE: Final = (
     lmdb.CorruptedError,
@@ -291,7 +294,7 @@ class LmdbRecords:
             writer.update(merged)
             writer.finish()
         self._remember_write(writer)
-        if self.size_bytes > 2 * _UNSYNCED_BYTES:
+        if self.size_bytes > _LARGE_FILE_BYTES:
             self._sync_later(len(merged), sum(len(value or b"") for value in merged.values()))
 
     def _free_for(self, changes: Iterable[Changes]) -> None:
@@ -321,7 +324,7 @@ class LmdbRecords:
             step(writer)
             writer.finish()
         self._remember_write(writer)
-        if self.size_bytes > 2 * _UNSYNCED_BYTES:
+        if self.size_bytes > _LARGE_FILE_BYTES:
             self._sync_later(0, writer.moved_bytes)
 
     def _start_write(self, transaction: lmdb.Transaction[bytes]) -> _Writer:
