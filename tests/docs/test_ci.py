@@ -27,7 +27,8 @@ CHECKS = {
     "long-other": "test-long WHAT=other WORKERS=1",
     "long-alone": "test-long WHAT=alone",
 }
-INSTALLED = {"setup": "passed", "other-python": "passed"}
+INSTALLED = {"python": "passed", "setup": "passed", "other-python": "passed"}
+EXTERNAL = ("make", "micromamba", "chromium", "promtool", "systemd-analyze", "grpcurl")
 #: A shell cannot handle a signal that was ignored at its start.
 PROGRAM = """#!/bin/sh
 trap 'echo "output of $*"' INT
@@ -40,7 +41,7 @@ def run_ci(root: Path, failing: str) -> tuple[int, str, dict[str, str]]:
     """Return the exit code, the output, and the result of each step in the table."""
     programs = root / "scripts"
     programs.mkdir()
-    for name in ("make", "other_python.sh", "chromium", "promtool", "systemd-analyze", "grpcurl"):
+    for name in ("other_python.sh", *EXTERNAL):
         (programs / name).write_text(PROGRAM)
         (programs / name).chmod(0o755)
     shutil.copytree(TOP / ".ci", root / ".ci")
