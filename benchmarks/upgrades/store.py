@@ -23,7 +23,7 @@ from raftify.objects.jobs.steps import JobStep, RunTimer, StepTransaction
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.transaction import run_command, run_function
-from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.lmdb.file import LmdbRecords
 from raftify.objects.store.records import SHAPE, Changes
 from raftify.objects.upgrades.steps import Upgrade
 

@@ -55,7 +55,7 @@ from raftify.objects.processes.channel import frame, is_readable, receive
 from raftify.objects.processes.template import WAIT_SECONDS, Child, ChildKind, Ending, Template
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.directory import open_readers
-from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.lmdb.file import LmdbRecords
 from raftify.objects.store.records import FileId, StoreReader
 from raftify.objects.store.replica import Replica
 from raftify.raft.wire.problem import Problem, ProblemKind

@@ -68,7 +68,7 @@ from raftify.objects.reads import MAX_RUNNING, Group, Queries, Read, ReadRunner,
 from raftify.objects.state.context import Context, too_slow
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.directory import open_readers
-from raftify.objects.store.lmdb_file import LmdbRecords, Summary
+from raftify.objects.store.lmdb.file import LmdbRecords, Summary
 from raftify.objects.store.records import FileId, Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import encode_failure

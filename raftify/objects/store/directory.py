@@ -20,7 +20,7 @@ the last write before the checkpoint. `resume` verifies the checksum before LMDB
 then verifies the summary, because the file can have been damaged before the checksum was computed.
 
 `create` writes a new file, empty or from a snapshot, and deletes the previous one. `open_readers`
-lets another process read the current file. `lmdb_file.py` reads and writes the records in a file.
+lets another process read the current file. `lmdb/file.py` reads and writes the records in a file.
 
 Invariants:
 
@@ -58,7 +58,7 @@ from raftify.concurrency.files import (
     sync_file,
 )
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.objects.store.lmdb_file import LmdbRecords, Summary
+from raftify.objects.store.lmdb.file import LmdbRecords, Summary
 from raftify.objects.store.records import FileId, StoreReader
 
 #: The name of this directory within a data directory.

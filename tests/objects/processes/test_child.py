@@ -23,7 +23,7 @@ from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.commands import ChildRunner
 from raftify.objects.processes.template import ChildKind, Template
 from raftify.objects.store.jobs import JobState
-from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.lmdb.file import LmdbRecords
 from tests.objects.processes.hazards import Hazards
 from tests.objects.processes.single import single
 from tests.support.programs import needs_proc, wait_for_exit

@@ -18,7 +18,7 @@ from raftify.objects.processes import queries
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.template import ChildKind, Template
 from raftify.objects.reads import MAX_SLOW
-from raftify.objects.store.lmdb_file import LmdbRecords
+from raftify.objects.store.lmdb.file import LmdbRecords
 from raftify.objects.values.methods import is_failure
 from raftify.raft.wire.problem import ProblemKind
 from tests.objects.processes.queries.library import Library

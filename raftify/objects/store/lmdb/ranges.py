@@ -21,7 +21,7 @@ For example, a table has the keys "t1" to "t9". Here "A" and "B" stand for two p
 If "t" to "u" is deleted again while it has many records under A, these become another dead range,
 and the redirect gets the prefix B.
 
-This module only keeps the two lists. `lmdb_file.py` stores them with the summary of each write, so
+This module only keeps the two lists. `file.py` stores them with the summary of each write, so
 each reader gets the lists that belong to its records, also in another process. The lists are no
 part of the replicated state: members can be at different steps, and a snapshot has neither dead
 records nor prefixes.

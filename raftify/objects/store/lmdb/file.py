@@ -1,13 +1,8 @@
 """LmdbRecords: records with checksums in one LMDB file, whose writes do not wait for the disk.
 
 LMDB has no checksums. If a leader read a damaged record, its command would copy the wrong value to
-all members. So each stored value ends with a CRC-32 of its key and its data, and each read verifies
-it.
-
-Damage can also make a record look absent. For example, a bit flips in the key "b", between "a" and
-"c". A lookup of "b" finds nothing, and a command would create the record again. So a search also
-verifies the two records beside its position, and their order. A scan verifies the order of its
-keys.
+all members. So each stored value ends with a CRC-32 of its key and its data (`checksums.py`), and
+each read verifies it (`reader.py`).
 
 A damaged page can also hide valid records, or lead to old ones, because LMDB keeps old copies of
 its pages. So each write also stores a `Summary`: the number of its transaction, and the sum of the
@@ -17,7 +12,7 @@ so it adds 2 to the sum. If a flipped page number brings the old record back, th
 it. The number of the transaction shows at once if the whole file has returned to an earlier state.
 
 A write frees only the first records of a large deleted range. It stores the rest as a pending range
-after the summary, and readers do not see its records (`lmdb_ranges.py`). `free` deletes them in
+after the summary, and readers do not see its records (`ranges.py`). `free` deletes them in
 steps. The writes also call it, in proportion to their size, so that dead records cannot accumulate
 on a busy member. These records count in the sum and in `size_bytes` until they are freed.
 
@@ -38,7 +33,7 @@ Invariants:
   reported as damage, and so is an I/O error of a write to a disk that has space. This module
   repairs nothing: the node builds the records again.
 - Each other failed write raises StorageFull and changes nothing, so it can be repeated.
-- A full memory map grows (`lmdb_map.py`). If readers are open, the write fails until they have
+- A full memory map grows (`memory_map.py`). If readers are open, the write fails until they have
   ended, and no new reader can begin meanwhile.
 - Any thread can close a reader, also while another thread uses it. Later reads raise StorageError.
 """
@@ -49,7 +44,7 @@ import errno
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from struct import Struct, unpack_from
+from struct import Struct
 from threading import Lock, Thread
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 from weakref import WeakSet
@@ -59,11 +54,11 @@ import lmdb
 
 from raftify.concurrency.files import LOCK_SUFFIX, LmdbLocks, OpenFiles, limit_advice
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.objects.store.lmdb_map import can_grow, open_environment, possible_growth
-from raftify.objects.store.lmdb_ranges import FileRange, PendingRanges, decode_pending
+from raftify.objects.store.lmdb.checksums import RESIDUE, SUM_MODULUS, sum_of_checksums
+from raftify.objects.store.lmdb.memory_map import can_grow, open_environment, possible_growth
+from raftify.objects.store.lmdb.ranges import FileRange, PendingRanges, decode_pending
+from raftify.objects.store.lmdb.reader import OUT_OF_ORDER, LmdbReader, bad_record, search, verify
 from raftify.objects.store.records import (
-    CLOSED,
-    END,
     FIRST_KEY,
     FRAMEWORK,
     Changes,
@@ -76,19 +71,9 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-#: A stored value ends with the CRC-32 of its key and its data. The CRC-32 of key, data and this
-#: checksum is always the same number. So a check needs no copy of the data without its checksum.
-_RESIDUE: Final = 0x2144DF1C
 #: The key of the `Summary`. The encoded `PendingRanges` follow it in the value, if there are any.
 _SUMMARY_KEY: Final = FRAMEWORK
 _SUMMARY: Final = Struct("<QQ")
-_SUM_MODULUS: Final = 1 << 64
-_OUT_OF_ORDER: Final = "its keys are not in order"
-#: A scan reads records in batches. The first batch is small, because many callers need only one
-#: record. Each later one is four times as large, up to these limits for records and bytes.
-_FIRST_BATCH: Final = 2
-_MAX_BATCH: Final = 256
-_BATCH_BYTES: Final = 1 << 18
 #: The work of deleting records is counted in bytes: those of each value, and these for each record.
 _RECORD_COST_BYTES: Final = 256
 #: A write frees this much of a deleted range itself: about 400 small records. A range of this size
@@ -157,7 +142,7 @@ class LmdbRecords:
         self._is_readonly = readonly
         #: A write waits for the end of the open readers, because the memory map must grow.
         self._refuses_readers = False
-        self._readers: WeakSet[_LmdbReader] = WeakSet()
+        self._readers: WeakSet[LmdbReader] = WeakSet()
         self._lock = Lock()
         self._syncing: Thread | None = None
         #: An estimate of the bytes that have changed since the last background sync began.
@@ -201,7 +186,7 @@ class LmdbRecords:
                     raise
             except lmdb.Error as error:
                 raise self.translate(error, "read") from error
-            reader = _LmdbReader(self, transaction, summary, pending)
+            reader = LmdbReader(self, transaction, summary.checksums, pending)
             self._readers.add(reader)
         return reader
 
@@ -482,7 +467,7 @@ def _read_summary(
     summary = Summary()
     pending = None
     if (stored := transaction.get(_SUMMARY_KEY)) is not None:
-        _verify(records, _SUMMARY_KEY, stored)
+        verify(records, _SUMMARY_KEY, stored)
         summary = Summary(*_SUMMARY.unpack_from(stored))
         if encoded := stored[_SUMMARY.size : -4]:
             pending = decode_pending(encoded)
@@ -494,18 +479,12 @@ def _read_summary(
 def _write_summary(
     transaction: lmdb.Transaction[bytes], checksums: int, pending: PendingRanges | None
 ) -> Summary:
-    summary = Summary(transaction.id(), checksums % _SUM_MODULUS)
+    summary = Summary(transaction.id(), checksums % SUM_MODULUS)
     value = _SUMMARY.pack(*summary)
     if pending is not None:
         value += pending.encode()
     transaction.put(_SUMMARY_KEY, value + crc32(value, crc32(_SUMMARY_KEY)).to_bytes(4, "little"))
     return summary
-
-
-def _sum_of_checksums(items: Iterable[tuple[bytes, bytes]]) -> int:
-    """Return the sum of the checksums at the ends of stored values. It does not verify them."""
-    ends = b"".join([stored[-4:] for _, stored in items])
-    return sum(unpack_from(f"<{len(ends) // 4}I", ends))
 
 
 def _update(cursor: lmdb.Cursor[bytes], records: dict[bytes, bytes | None]) -> int:
@@ -560,7 +539,7 @@ class _Writer:
         self.stat = self._transaction.stat()
 
     def append(self, sealed: list[tuple[bytes, bytes]]) -> None:
-        self._checksums += _sum_of_checksums(sealed)
+        self._checksums += sum_of_checksums(sealed)
         self._cursor.putmulti(sealed, append=True)
 
     def update(self, records: dict[bytes, bytes | None]) -> None:
@@ -610,17 +589,17 @@ class _Writer:
         """
         cursor = self._cursor
         low, high, _ = part.in_file()
-        has_record = next(_search(self._records, cursor, low), None) is not None
+        has_record = next(search(self._records, cursor, low), None) is not None
         while has_record:
             key, stored = cursor.item()
             if not key:  # the cursor is after the last record
                 break
             # A damaged key could end the range early, or bring another record into it. And a move
             # would give a damaged value a valid checksum.
-            if crc32(stored, crc32(key)) != _RESIDUE:
-                raise _bad_record(self._records, key)
+            if crc32(stored, crc32(key)) != RESIDUE:
+                raise bad_record(self._records, key)
             if key < low:
-                raise self._records.damaged(_OUT_OF_ORDER)
+                raise self._records.damaged(OUT_OF_ORDER)
             if key >= high:
                 break
             if self._budget_bytes <= 0:
@@ -633,182 +612,3 @@ class _Writer:
             low = key
         self._budget_bytes -= _RECORD_COST_BYTES  # an empty range also takes time
         return None
-
-
-class _LmdbReader:
-    """A `StoreReader` with one read transaction of LMDB.
-
-    The lock keeps `close` on another thread from freeing the transaction during a call of LMDB.
-    """
-
-    def __init__(
-        self,
-        records: LmdbRecords,
-        transaction: lmdb.Transaction[bytes],
-        summary: Summary,
-        pending: PendingRanges | None,
-    ) -> None:
-        self._summary = summary
-        self._pending = pending
-        self._open: tuple[LmdbRecords, lmdb.Transaction[bytes]] | None = records, transaction
-        self._lock = Lock()
-        #: The file has no record with `low <= key < high`, as the last lookup without a result has
-        #: verified. Each insertion needs such a lookup, and ascending keys all fall into one gap.
-        self._gap = b"", b""
-
-    @property
-    def is_open(self) -> bool:
-        with self._lock:
-            return self._open is not None
-
-    def get(self, key: bytes, /) -> bytes | None:
-        if self._pending is not None:
-            key = self._pending.key_in_file(key)
-        with self._lock:
-            if self._open is None:
-                raise StorageError(CLOSED)
-            records, transaction = self._open
-            if self._gap[0] <= key < self._gap[1]:
-                return None
-            try:
-                if (stored := transaction.get(key)) is None:
-                    # Check that the record is really missing, and not hidden by a damaged key.
-                    found, stored = next(_search(records, transaction.cursor(), key), (END, b""))
-                    if found != key:
-                        self._gap = key, found
-                        return None
-            except lmdb.Error as error:
-                raise records.translate(error, "read") from error
-        _verify(records, key, stored)
-        return stored[:-4]
-
-    def scan(
-        self, low: bytes, high: bytes, /, *, reverse: bool = False
-    ) -> Iterator[tuple[bytes, bytes]]:
-        if (low, high) == (b"", END):
-            return self._scan_whole_file(reverse=reverse)
-        low = max(low, FIRST_KEY)
-        if self._pending is None:
-            return self._scan_file(low, high, reverse=reverse)
-        return self._scan_parts(self._pending.parts(low, high), reverse=reverse)
-
-    def _scan_whole_file(self, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all records, and then verify their sum. It includes the dead records."""
-        pending = self._pending or PendingRanges()
-        sums: list[int] = []
-        yield from self._scan_parts(pending.parts(FIRST_KEY, END), sums, reverse=reverse)
-        for _ in self._scan_parts(pending.dead, sums, reverse=False):
-            pass
-        self._check_sum(sum(sums))
-
-    def _scan_parts(
-        self, parts: list[FileRange], sums: list[int] | None = None, *, reverse: bool
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """Like `_scan_file`, for sorted ranges. The keys do not have the prefixes of the ranges."""
-        for part in reversed(parts) if reverse else parts:
-            low, high, _ = part.in_file()
-            items = self._scan_file(low, high, sums, reverse=reverse)
-            if part.prefix:
-                items = ((key[len(part.prefix) :], value) for key, value in items)
-            yield from items
-
-    def _scan_file(
-        self, low: bytes, high: bytes, sums: list[int] | None = None, *, reverse: bool
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of a range of the file. Add the sums of their checksums to `sums`."""
-        count = _FIRST_BATCH
-        is_complete = False
-        while not is_complete:
-            items, is_complete = self._read(low, high, count, reverse=reverse)
-            for key, stored in items:
-                if self._open is None:
-                    raise StorageError(CLOSED)
-                yield key, stored[:-4]
-            if items:
-                low, high = (low, items[-1][0]) if reverse else (items[-1][0] + b"\0", high)
-            count = min(4 * count, _MAX_BATCH)
-            if sums is not None:
-                sums.append(_sum_of_checksums(items))
-
-    def _check_sum(self, checksums: int) -> None:
-        """Report damage unless the checksums of all records have the sum in the summary.
-
-        A snapshot with missing or old records would replace the log, which has the correct ones.
-        """
-        with self._lock:
-            if self._open is None:
-                raise StorageError(CLOSED)
-            if checksums % _SUM_MODULUS != self._summary.checksums:
-                raise self._open[0].damaged("records are missing, or have old values")
-
-    def _read(
-        self, low: bytes, high: bytes, count: int, *, reverse: bool
-    ) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """Return up to `count` stored records at the start of a range, and True at its end."""
-        items: list[tuple[bytes, bytes]] = []
-        size = 0
-        with self._lock:
-            if self._open is None:
-                raise StorageError(CLOSED)
-            records, transaction = self._open
-            try:
-                start = high if reverse else low
-                previous = b""
-                for key, stored in _search(records, transaction.cursor(), start, reverse=reverse):
-                    # Verify before the comparison with the bounds. Otherwise a damaged key could
-                    # end the scan early without an error.
-                    if crc32(stored, crc32(key)) != _RESIDUE:
-                        raise _bad_record(records, key)
-                    if previous and (key >= previous if reverse else key <= previous):
-                        raise records.damaged(_OUT_OF_ORDER)
-                    if not low <= key < high:
-                        break
-                    previous = key
-                    items.append((key, stored))
-                    size += len(stored)
-                    if size > _BATCH_BYTES or len(items) == count:
-                        return items, False
-            except lmdb.Error as error:
-                raise records.translate(error, "read") from error
-        return items, True
-
-    def close(self) -> None:
-        with self._lock:
-            opened, self._open = self._open, None
-            if opened is not None:
-                opened[1].abort()
-
-
-def _search(
-    records: LmdbRecords, cursor: lmdb.Cursor[bytes], key: bytes, *, reverse: bool = False
-) -> Iterator[tuple[bytes, bytes]]:
-    """Return an iterator over the records from `key` on, or with `reverse` over those before it.
-
-    A damaged key misleads LMDB's search, so that an existing record seems to be missing. The search
-    then ends beside the damaged record, or between two records that do not enclose `key`. This
-    function detects both cases, and raises StorageCorrupted.
-    """
-    following = cursor.item() if cursor.set_range(key) else None
-    previous = cursor.item() if (cursor.prev() if following else cursor.last()) else None
-    for item in (previous, following):
-        if item and crc32(item[1], crc32(item[0])) != _RESIDUE:
-            raise _bad_record(records, item[0])
-    if (previous and previous[0] >= key) or (following and following[0] < key):
-        raise records.damaged(_OUT_OF_ORDER)
-    # An unpositioned cursor would start at one end of the file.
-    if reverse:
-        return cursor.iterprev() if previous else iter(())
-    is_found = following and (cursor.next() if previous else cursor.first())
-    return cursor.iternext() if is_found else iter(())
-
-
-def _verify(records: LmdbRecords, key: bytes, stored: bytes) -> None:
-    """Raise StorageCorrupted for a wrong checksum. Searches have this check inline, for speed."""
-    if crc32(stored, crc32(key)) != _RESIDUE:
-        raise _bad_record(records, key)
-
-
-def _bad_record(records: LmdbRecords, key: bytes) -> StorageCorrupted:
-    # The rest of the key is the user's data, which does not belong into the log.
-    field = key.partition(b"\0")[0].decode(errors="replace")
-    return records.damaged(f"a record of {field or 'the framework'!r:.60} has a wrong checksum")
