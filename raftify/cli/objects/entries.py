@@ -61,10 +61,10 @@ class EntryTexts:
             if file.read(len(MAGIC)) != MAGIC:
                 return
             file.seek(0)
-            for block in read_records(file):
-                self._learn(dict(block).get(SHAPE))
+            for keys, values in read_records(file):
+                self._learn(dict(zip(keys, values, strict=True)).get(SHAPE))
                 # The records are sorted by key, so no later block can have the shape.
-                if not block or block[-1][0] >= SHAPE:
+                if not keys or keys[-1] >= SHAPE:
                     return
 
     def _learn(self, shape: bytes | None) -> None:

@@ -59,7 +59,7 @@ from raftify.concurrency.files import (
 )
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
 from raftify.objects.store.lmdb.file import LmdbRecords, Summary
-from raftify.objects.store.records import FileId, StoreReader
+from raftify.objects.store.records import FileId, RecordBatch, StoreReader
 
 #: The name of this directory within a data directory.
 RECORDS_DIRECTORY: Final = "records"
@@ -171,9 +171,7 @@ class RecordDirectory:
             self._remove_checkpoint()
         self._remove_files(except_for=())
 
-    def create(
-        self, blocks: Iterable[list[tuple[bytes, bytes]]], *, releases_pages: bool = False
-    ) -> LmdbRecords:
+    def create(self, blocks: Iterable[RecordBatch], *, releases_pages: bool = False) -> LmdbRecords:
         """Write sorted records to a new file, which then replaces the current one.
 
         Args:

@@ -25,7 +25,7 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from raftify.errors import StorageError
-from raftify.objects.store.records import CLOSED, Changes, StoreReader
+from raftify.objects.store.records import CLOSED, Changes, RecordBatch, StoreReader
 
 #: A page that reaches twice this number of records is split into pages of this size.
 _PAGE_RECORDS: Final = 128
@@ -130,6 +130,11 @@ class _MemoryReader:
             for key in reversed(keys) if reverse else keys:
                 self._open()
                 yield key, pages[number][key]
+
+    def all_records(self) -> Iterator[RecordBatch]:
+        for page in self._open().pages:
+            self._open()
+            yield RecordBatch([*page], [*page.values()])
 
     def close(self) -> None:
         self._version = None

@@ -14,14 +14,21 @@ layer 1 has one. `replica.py` stores the records that were read.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
-from itertools import pairwise
+from bisect import bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from itertools import accumulate
 from typing import Annotated, BinaryIO, Final
 
 from msgspec import DecodeError, Meta, msgpack
 
 from raftify.errors import ConfigError, StorageCorrupted, StorageError
-from raftify.objects.store.records import END, FIRST_KEY, MAX_KEY_BYTES, Reader
+from raftify.objects.store.records import (
+    FIRST_KEY,
+    MAX_KEY_BYTES,
+    RecordBatch,
+    StoreReader,
+    is_ascending,
+)
 
 _FORMAT_NAME: Final = b"raftify records "
 MAGIC: Final = _FORMAT_NAME + b"1\n"
@@ -35,29 +42,41 @@ _decode_block: Final = msgpack.Decoder(
 ).decode
 
 
-def write_records(reader: Reader, write: Callable[[bytes], object]) -> None:
+def write_records(reader: StoreReader, write: Callable[[bytes], object]) -> None:
     """Pass the snapshot of all records to `write`, in parts."""
-
-    def write_block() -> None:
-        data = msgpack.encode(block)
+    write(MAGIC)
+    for keys, values in _blocks_of(reader.all_records()):
+        data = msgpack.encode([*zip(keys, values, strict=True)])
         write(len(data).to_bytes(4) + data)
         _release_gil()
-
-    write(MAGIC)
-    block: list[tuple[bytes, bytes]] = []
-    size = 0
-    for item in reader.scan(b"", END):
-        if size > _BLOCK_BYTES or len(block) == _BLOCK_RECORDS:
-            write_block()
-            block, size = [], 0
-        block.append(item)
-        size += len(item[1])
-    if block:
-        write_block()
     write(bytes(4))
 
 
-def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
+def _blocks_of(batches: Iterable[RecordBatch]) -> Iterator[RecordBatch]:
+    """Divide records into blocks whose bounds depend only on the records, not on the batches.
+
+    A block ends after `_BLOCK_RECORDS` records, or with the value that exceeds `_BLOCK_BYTES`.
+    """
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    size = 0
+    for batch in batches:
+        keys += batch.keys
+        values += batch.values
+        size += sum(map(len, batch.values))
+        while len(values) >= _BLOCK_RECORDS or size > _BLOCK_BYTES:
+            count = _BLOCK_RECORDS
+            if size > _BLOCK_BYTES:
+                sizes = [*accumulate(map(len, values))]
+                count = min(count, bisect_right(sizes, _BLOCK_BYTES) + 1)
+            yield RecordBatch(keys[:count], values[:count])
+            del keys[:count], values[:count]
+            size = sum(map(len, values))
+    if keys:
+        yield RecordBatch(keys, values)
+
+
+def read_records(file: BinaryIO) -> Iterator[RecordBatch]:
     """Yield the blocks of a snapshot. They are valid only if the iteration ends without an error.
 
     Raises:
@@ -85,13 +104,14 @@ def read_records(file: BinaryIO) -> Iterator[list[tuple[bytes, bytes]]]:
             block = _decode_block(_read(file, size))
         except DecodeError as error:
             raise StorageCorrupted(f"the snapshot of the records is damaged: {error}") from None
-        keys = [last, *[key for key, _ in block]]
-        if any(before >= after for before, after in pairwise(keys)):
+        keys = [key for key, _ in block]
+        if not is_ascending([last, *keys]):
             raise StorageCorrupted("the records in the snapshot are not in key order")
-        if block and block[0][0] < FIRST_KEY:
-            raise StorageCorrupted("the snapshot of the records has a reserved key")
-        last = keys[-1]
-        yield block
+        if keys:
+            if keys[0] < FIRST_KEY:
+                raise StorageCorrupted("the snapshot of the records has a reserved key")
+            last = keys[-1]
+        yield RecordBatch(keys, [value for _, value in block])
         _release_gil()
     if file.read(1):
         raise StorageCorrupted("the snapshot has data after its last record")

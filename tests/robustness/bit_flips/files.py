@@ -26,7 +26,7 @@ from raftify.objects.store.records import END, FRAMEWORK, Changes, after_prefix
 from raftify.objects.store.replica import Replica
 from raftify.raft.storage.interface import WriteBatch
 from tests.robustness.bit_flips.flips import Flip, Result
-from tests.support.storage.replicas import apply
+from tests.support.storage.replicas import all_items, apply
 
 #: The child is ended if one flip takes longer.
 _HANG_SECONDS = 30
@@ -107,7 +107,7 @@ def _judge_records(original: Path, directory: Path, on_open: Callable[[], None])
             expected |= changed
         for _ in range(2):
             with closing(replica.reader()) as reader:
-                records = {k: v for k, v in reader.scan(b"", END) if k >= _FIRST_USER_KEY}
+                records = {k: v for k, v in all_items(reader) if k >= _FIRST_USER_KEY}
             if records != expected or has_read_wrong:
                 return Result.WRONG
             replica.close(b"position")

@@ -26,8 +26,8 @@ Invariants:
   reader was opened. This also holds if a process that uses the file copies it (`LmdbLocks`).
 - The time of a write does not depend on the size of its ranges. `free` changes no result of a read.
 - A write continues only the state that the previous write has left. A reader sees no older state.
-- A scan of the whole file ends without an error only if it has returned the records that were
-  written. So a snapshot has no wrong record. Other reads can miss a record that a damaged page
+- A scan of the whole file (`all_records`) ends without an error only if it has returned the written
+  records. So a snapshot has no wrong record. Other reads can miss a record that a damaged page
   hides, or get an old one, until the next such scan (decision 36).
 - Damage is reported to `on_damage`, and raises StorageCorrupted. A failed background sync is also
   reported as damage, and so is an I/O error of a write to a disk that has space. This module
@@ -54,7 +54,7 @@ import lmdb
 
 from raftify.concurrency.files import LOCK_SUFFIX, LmdbLocks, OpenFiles, limit_advice
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.objects.store.lmdb.checksums import RESIDUE, SUM_MODULUS, sum_of_checksums
+from raftify.objects.store.lmdb.checksums import RESIDUE, SUM_MODULUS, add_checksums
 from raftify.objects.store.lmdb.memory_map import can_grow, open_environment, possible_growth
 from raftify.objects.store.lmdb.ranges import FileRange, PendingRanges, decode_pending
 from raftify.objects.store.lmdb.reader import OUT_OF_ORDER, LmdbReader, bad_record, search, verify
@@ -63,6 +63,7 @@ from raftify.objects.store.records import (
     FRAMEWORK,
     Changes,
     FileId,
+    RecordBatch,
     StoreReader,
 )
 
@@ -386,15 +387,14 @@ class LmdbRecords:
         except StorageError as error:
             self.damaged(str(error))
 
-    def append(self, items: list[tuple[bytes, bytes]]) -> None:
+    def append(self, batch: RecordBatch) -> None:
         """Add sorted records after all others. This is faster than `write`, and fills the pages."""
-        sealed = [(k, v + crc32(v, crc32(k)).to_bytes(4, "little")) for k, v in items]
-        self._with_room(self._append, sealed)
+        self._with_room(self._append, batch)
 
-    def _append(self, sealed: list[tuple[bytes, bytes]]) -> None:
+    def _append(self, batch: RecordBatch) -> None:
         with self._environment.begin(write=True) as transaction:
             writer = self._start_write(transaction)
-            writer.append(sealed)
+            writer.append(batch)
             writer.finish()
         self._remember_write(writer)
 
@@ -538,9 +538,10 @@ class _Writer:
         self.summary = _write_summary(self._transaction, self._checksums, self.pending)
         self.stat = self._transaction.stat()
 
-    def append(self, sealed: list[tuple[bytes, bytes]]) -> None:
-        self._checksums += sum_of_checksums(sealed)
-        self._cursor.putmulti(sealed, append=True)
+    def append(self, batch: RecordBatch) -> None:
+        stored, checksums = add_checksums(batch.keys, batch.values)
+        self._checksums += checksums
+        self._cursor.putmulti(zip(batch.keys, stored, strict=True), append=True)
 
     def update(self, records: dict[bytes, bytes | None]) -> None:
         if self.pending is not None:

@@ -3,8 +3,11 @@
 Each record that a reader returns has a correct checksum. That is not sufficient, because damage can
 also make a record look absent. For example, a bit flips in the key "b", between "a" and "c". A
 lookup of "b" finds nothing, and a command would create the record again. So a search also verifies
-the two records beside its position, and their order. A scan verifies the order of its keys. A scan
-of the whole file also verifies the sum of all checksums (`file.py`).
+the two records beside its position, and their order. A scan verifies the order of its keys. Only
+`all_records` reads the whole file, so it can also verify the sum of all checksums (`file.py`).
+
+A scan takes a batch of records from LMDB, and then verifies the whole batch. The checks then run in
+C, and only the limits of the batch need a loop in Python (decision 57).
 
 Invariants:
 
@@ -15,6 +18,7 @@ Invariants:
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from threading import Lock
 from typing import Final, Protocol
 from zlib import crc32
@@ -22,9 +26,15 @@ from zlib import crc32
 import lmdb
 
 from raftify.errors import StorageCorrupted, StorageError
-from raftify.objects.store.lmdb.checksums import RESIDUE, SUM_MODULUS, sum_of_checksums
+from raftify.objects.store.lmdb.checksums import (
+    RESIDUE,
+    SUM_MODULUS,
+    first_bad_key,
+    remove_checksums,
+    sum_of_checksums,
+)
 from raftify.objects.store.lmdb.ranges import FileRange, PendingRanges
-from raftify.objects.store.records import CLOSED, END, FIRST_KEY
+from raftify.objects.store.records import CLOSED, END, FIRST_KEY, RecordBatch, is_ascending
 
 OUT_OF_ORDER: Final = "its keys are not in order"
 #: A scan reads records in batches. The first batch is small, because many callers need only one
@@ -32,6 +42,8 @@ OUT_OF_ORDER: Final = "its keys are not in order"
 _FIRST_BATCH: Final = 2
 _MAX_BATCH: Final = 256
 _BATCH_BYTES: Final = 1 << 18
+#: The records in a batch of `all_records`. Its caller needs all, so no record is read in vain.
+_WHOLE_FILE_BATCH: Final = 1000
 
 
 class DamageReporter(Protocol):
@@ -95,50 +107,55 @@ class LmdbReader:
     def scan(
         self, low: bytes, high: bytes, /, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        if (low, high) == (b"", END):
-            return self._scan_whole_file(reverse=reverse)
-        low = max(low, FIRST_KEY)
-        if self._pending is None:
-            return self._scan_file(low, high, reverse=reverse)
-        return self._scan_parts(self._pending.parts(low, high), reverse=reverse)
-
-    def _scan_whole_file(self, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        """Yield all records, and then verify their sum. It includes the dead records."""
-        pending = self._pending or PendingRanges()
-        sums: list[int] = []
-        yield from self._scan_parts(pending.parts(FIRST_KEY, END), sums, reverse=reverse)
-        for _ in self._scan_parts(pending.dead, sums, reverse=False):
-            pass
-        self._check_sum(sum(sums))
-
-    def _scan_parts(
-        self, parts: list[FileRange], sums: list[int] | None = None, *, reverse: bool
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """Like `_scan_file`, for sorted ranges. The keys do not have the prefixes of the ranges."""
-        for part in reversed(parts) if reverse else parts:
-            low, high, _ = part.in_file()
-            items = self._scan_file(low, high, sums, reverse=reverse)
-            if part.prefix:
-                items = ((key[len(part.prefix) :], value) for key, value in items)
-            yield from items
-
-    def _scan_file(
-        self, low: bytes, high: bytes, sums: list[int] | None = None, *, reverse: bool
-    ) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of a range of the file. Add the sums of their checksums to `sums`."""
-        count = _FIRST_BATCH
-        is_complete = False
-        while not is_complete:
-            items, is_complete = self._read(low, high, count, reverse=reverse)
-            for key, stored in items:
+        for keys, stored in self._read_parts(self._parts(low, high), _FIRST_BATCH, reverse=reverse):
+            for record in zip(keys, remove_checksums(stored), strict=True):
                 if self._open is None:
                     raise StorageError(CLOSED)
-                yield key, stored[:-4]
-            if items:
-                low, high = (low, items[-1][0]) if reverse else (items[-1][0] + b"\0", high)
-            count = min(4 * count, _MAX_BATCH)
-            if sums is not None:
-                sums.append(sum_of_checksums(items))
+                yield record
+
+    def all_records(self) -> Iterator[RecordBatch]:
+        """Yield all records, and then verify their sum. It includes the dead records."""
+        checksums = 0
+        for keys, stored in self._read_parts(self._parts(b"", END), _WHOLE_FILE_BATCH):
+            checksums += sum_of_checksums(stored)
+            yield RecordBatch(keys, remove_checksums(stored))
+        if self._pending is not None:
+            for _, stored in self._read_parts(self._pending.dead, _WHOLE_FILE_BATCH):
+                checksums += sum_of_checksums(stored)
+        self._check_sum(checksums)
+
+    def _parts(self, low: bytes, high: bytes) -> list[FileRange]:
+        """Return the places of the file that have the records with `low <= key < high`."""
+        low = max(low, FIRST_KEY)
+        if self._pending is None:
+            return [FileRange(low, high)]
+        return self._pending.parts(low, high)
+
+    def _read_parts(
+        self, parts: list[FileRange], count: int, *, reverse: bool = False
+    ) -> Iterator[RecordBatch]:
+        """Yield the verified records of sorted ranges, with stored values and without prefixes.
+
+        Args:
+            count: the most records in the first batch.
+        """
+        for low, high, prefix in reversed(parts) if reverse else parts:
+            start = prefix + low
+            stop = prefix + high
+            is_complete = False
+            while not is_complete:
+                keys, stored, is_complete = self._read(start, stop, count, reverse=reverse)
+                if not keys:
+                    break
+                if reverse:
+                    stop = keys[-1]
+                else:
+                    start = keys[-1] + b"\0"
+                if prefix:
+                    keys = [key[len(prefix) :] for key in keys]
+                yield RecordBatch(keys, stored)
+                if count < _MAX_BATCH:
+                    count = min(4 * count, _MAX_BATCH)
 
     def _check_sum(self, checksums: int) -> None:
         """Report damage unless the checksums of all records have the sum in the summary.
@@ -153,40 +170,52 @@ class LmdbReader:
 
     def _read(
         self, low: bytes, high: bytes, count: int, *, reverse: bool
-    ) -> tuple[list[tuple[bytes, bytes]], bool]:
-        """Return up to `count` stored records at the start of a range, and True at its end."""
-        items: list[tuple[bytes, bytes]] = []
-        size = 0
+    ) -> tuple[list[bytes], list[bytes], bool]:
+        """Return up to `count` keys and stored values of a range, and True if it has no others."""
         with self._lock:
             if self._open is None:
                 raise StorageError(CLOSED)
             records, transaction = self._open
             try:
                 start = high if reverse else low
-                previous = b""
-                for key, stored in search(records, transaction.cursor(), start, reverse=reverse):
-                    # Verify before the comparison with the bounds. Otherwise a damaged key could
-                    # end the scan early without an error.
-                    if crc32(stored, crc32(key)) != RESIDUE:
-                        raise bad_record(records, key)
-                    if previous and (key >= previous if reverse else key <= previous):
-                        raise records.damaged(OUT_OF_ORDER)
-                    if not low <= key < high:
-                        break
-                    previous = key
-                    items.append((key, stored))
-                    size += len(stored)
-                    if size > _BATCH_BYTES or len(items) == count:
-                        return items, False
+                found = search(records, transaction.cursor(), start, reverse=reverse)
+                keys, stored, is_full = _take(found, low, high, count)
             except lmdb.Error as error:
                 raise records.translate(error, "read") from error
-        return items, True
+        # The checks include the record after the range. Otherwise a damaged key could end the scan
+        # early without an error.
+        if (bad_key := first_bad_key(keys, stored)) is not None:
+            raise bad_record(records, bad_key)
+        if not is_ascending(keys[::-1] if reverse else keys):
+            raise records.damaged(OUT_OF_ORDER)
+        if keys and not low <= keys[-1] < high:
+            return keys[:-1], stored[:-1], True
+        return keys, stored, not is_full
 
     def close(self) -> None:
         with self._lock:
             opened, self._open = self._open, None
             if opened is not None:
                 opened[1].abort()
+
+
+def _take(
+    found: Iterator[tuple[bytes, bytes]], low: bytes, high: bytes, count: int
+) -> tuple[list[bytes], list[bytes], bool]:
+    """Return the next keys and stored values, and True if they have reached a limit of a batch.
+
+    They are not verified. If a key is outside of the range, it is the last one.
+    """
+    keys = []
+    values = []
+    size = 0
+    for key, stored in islice(found, count):
+        keys.append(key)
+        values.append(stored)
+        size += len(stored)
+        if size > _BATCH_BYTES or not low <= key < high:
+            break
+    return keys, values, size > _BATCH_BYTES or len(keys) == count
 
 
 def search(
