@@ -18,6 +18,9 @@ attempt does not count. The following steps visit one record each, so the next s
 key, and the records before it are stored. A lost leader does count, and stays counted for the next
 2,000 records. Otherwise each shorter step before the bad record would let it stop one more leader.
 
+A search in the store costs more than a small visit. So a step reads the next keys in advance, and
+forgets them if a visit changes a record that lies ahead.
+
 Invariants:
 
 - A log entry has the visits of a step and its new position, or none of them. So each record is
@@ -32,6 +35,7 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -46,6 +50,7 @@ from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import CommandOutcome, run_command
 from raftify.objects.store.jobs import RECORDS, JobRecord, JobState, Sweep
+from raftify.objects.store.records import Changes
 from raftify.objects.values.methods import encode_failure, failure_message, is_failure
 
 #: A step begins no further visit after this number of records, or after these seconds, because all
@@ -92,6 +97,10 @@ class SweepStep:
         self._method = definition.commands[job.command]
         #: The stored key at which the sweep continues.
         self._low = job.sweep.low
+        #: The next stored keys from `_low` on, without a gap.
+        self._ahead: deque[bytes] = deque()
+        #: The number of the visits since the last one that has changed a record ahead.
+        self._undisturbed = 0
 
     def run(self, available_bytes: float, *, waits: bool) -> None:
         """Visit the next records, and store the position or the end of the sweep.
@@ -140,8 +149,25 @@ class SweepStep:
 
     def _next_key(self) -> bytes | None:
         """Return the next stored key. A visit can have deleted or inserted any record."""
-        record = next(self._attempts.view.scan(self._low, self._sweep.high), None)
-        return None if record is None else record[0]
+        if not self._ahead:
+            self._read_ahead()
+        return self._ahead[0] if self._ahead else None
+
+    def _read_ahead(self) -> None:
+        """Fill `_ahead`. The number of keys doubles while they are used, so few are wasted."""
+        size = 0
+        for key, data in self._attempts.view.scan(self._low, self._sweep.high):
+            self._ahead.append(key)
+            size += len(data)
+            if len(self._ahead) > self._undisturbed or size > _STEP_BYTES:
+                return
+
+    def _reaches_ahead(self, changes: Changes) -> bool:
+        """Return True if `changes` can have inserted or deleted a key of a later visit."""
+        for key in changes.records:
+            if self._low <= key < self._sweep.high:
+                return True
+        return bool(changes.ranges)
 
     def _visit(self, stored_key: bytes) -> CommandOutcome:
         try:
@@ -157,12 +183,17 @@ class SweepStep:
 
     def _accept(self, key: bytes, outcome: CommandOutcome) -> None:
         """Keep a successful visit, and show its changes to the next one."""
+        self._low = key + b"\0"
+        self._ahead.popleft()
+        self._undisturbed += 1
         if outcome.changes is not None:
             self._attempts.view.update(outcome.changes)
+            if self._reaches_ahead(outcome.changes):
+                self._ahead.clear()
+                self._undisturbed = 0
         if not self.visits:
             end_backoff(self._attempts.jobs, self._job.command)
         self.visits.append(outcome)
-        self._low = key + b"\0"
 
     def _has_deleted_job(self, outcome: CommandOutcome) -> bool:
         """Return True if a visit has cancelled this sweep, or has given its name to a new job."""
