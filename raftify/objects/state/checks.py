@@ -6,6 +6,7 @@ stored. So the transaction fails in these cases:
 - **A read changes the state.** Its changes are not stored, so two callers of a query with
   `self.next_id += 1` would get the same id. An assignment or a deletion fails at once. A change in
   place is found by encoding each object again, when the read frees it or ends (`LoadedRecords`).
+  A record that a query returns is encoded only once, because its result has those bytes.
 - **A command stores one mutable object in two places.** After `self.history[n] = order`, the next
   command would get two orders, and change only one of them (`describe_shared`).
 - **A command breaks a limit**, such as `Field(ge=0)`. The class promises the limit to each reader
@@ -134,6 +135,16 @@ class LoadedRecords:
             record = field.codec.decode(data), data, field
         self._records[key] = record
         return record[0]
+
+    def forget_unchanged(self, field: Field, encoded: dict[int, bytes]) -> None:
+        """Forget the records of `field` that still have their stored bytes, at the end of the read.
+
+        Args:
+            encoded: the current bytes of some objects, by their `id`.
+        """
+        for key, (value, data, table) in [*self._records.items()]:
+            if table is field and encoded.get(id(value)) == data:
+                del self._records[key]
 
     def check_unchanged(self) -> None:
         """Fail the read if it has changed one of the kept records in place."""

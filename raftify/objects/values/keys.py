@@ -139,9 +139,13 @@ def _unpack_bytes(data: bytes, offset: int) -> tuple[bytes, int]:
     return data[offset:end].replace(b"\0\xff", b"\0"), end + 2
 
 
+def _pack_str(key: str) -> bytes:
+    return key.encode().replace(b"\0", b"\0\xff") + b"\0\0"
+
+
 def _unpack_str(data: bytes, offset: int) -> tuple[str, int]:
-    key, end = _unpack_bytes(data, offset)
-    return key.decode(), end
+    end = data.index(b"\0\0", offset)
+    return data[offset:end].replace(b"\0\xff", b"\0").decode(), end + 2
 
 
 def _pack_int(key: int) -> bytes:
@@ -251,7 +255,7 @@ _SIMPLE: Final = {
     kind.__name__: _Part(kind, KeyLayout(kind.__name__), pack, unpack)
     for kind, pack, unpack in list[tuple[type, Any, Any]](
         [
-            (str, lambda key: _pack_bytes(key.encode()), _unpack_str),
+            (str, _pack_str, _unpack_str),
             (bytes, _pack_bytes, _unpack_bytes),
             (int, _pack_int, _unpack_int),
             (bool, lambda key: bytes([key]), _unpack_bool),
@@ -447,12 +451,14 @@ class KeyCodec:
         self.hint, self.place = hint, place
         self._part = _stored_part(hint) if isinstance(hint, KeyLayout) else _part_of(hint, place)
         self.layout = self._part.layout
-        self._needs_check = _needs_check(self._part)
+        #: False if `check_stored` accepts each key.
+        self.needs_check = _needs_check(self._part)
 
     def pack(self, key: object) -> bytes:
         """Return the bytes of `key`. Raise TypeError if it has another type than the hint."""
+        part = self._part
         try:
-            return _pack(self._part, key)
+            return part.pack(key) if type(key) is part.kind else _pack(part, key)
         except (ValueError, OverflowError) as error:
             raise self._invalid_key(key, error) from None
 
@@ -465,11 +471,10 @@ class KeyCodec:
 
     def check_stored(self, key: object) -> None:
         """Raise TypeError if `key`, which `pack` has accepted, is valid only for a lookup."""
-        if self._needs_check:
-            try:
-                _check_stored(self._part, key)
-            except ValueError as error:
-                raise self._invalid_key(key, error) from None
+        try:
+            _check_stored(self._part, key)
+        except ValueError as error:
+            raise self._invalid_key(key, error) from None
 
     def check_order(self, common: int = 0) -> None:
         """Raise TypeError unless Python can sort keys whose first `common` items are equal."""

@@ -172,10 +172,8 @@ class Table(MutableMapping[K, V]):
 
     def __setitem__(self, key: K, value: V, /) -> None:
         packed = self._pack(key)
-        try:
-            self._keys.check_stored(key)
-        except TypeError as error:
-            raise mistake(str(error), TypeError) from None
+        if self._keys.needs_check:
+            _checked(self._keys.check_stored, key)
         if len(packed) > MAX_KEY_BYTES:
             size = len(self._field.prefix)
             raise ConfigError(
