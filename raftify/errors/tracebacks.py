@@ -45,6 +45,8 @@ _MAX_ERRORS: Final = 32
 _MAX_NOTES: Final = 8
 _MAX_CHARACTERS: Final = 4000
 _RAFTIFY: Final = f"{Path(__file__).parent.parent}{os.sep}"
+#: The file name of the functions that raftify generates.
+GENERATED_FILE: Final = "<raftify>"
 _STANDARD_LIBRARY: Final = (f"{sysconfig.get_path('stdlib')}{os.sep}", "<frozen ")
 #: The outermost frame of `python -c`.
 _START_OF_CHILD: Final = ("<string>", 1, "<module>")
@@ -146,7 +148,7 @@ def _package_of(frame: Frame) -> str:
 
 def _is_framework(frame: Frame) -> bool:
     """Return True for a frame of raftify or of the standard library."""
-    if frame.file.startswith(_RAFTIFY):
+    if frame.file.startswith(_RAFTIFY) or frame.file == GENERATED_FILE:
         return True
     return frame.file.startswith(_STANDARD_LIBRARY) and not _package_of(frame)
 

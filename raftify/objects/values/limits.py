@@ -9,7 +9,7 @@ For example, release 2 adds `min_length=3` to the name of an account, and the st
 A command can change the balance of that account, give it another short name, or move it to another
 key. It cannot make its balance negative, or create a second account with a short name.
 
-The limits have a separate form, which only writes. So a record without limits pays nothing, and
+The limits have a separate form, which never reads. So a record without limits pays nothing, and
 decoding never depends on a limit.
 
 Invariants:
@@ -56,7 +56,7 @@ class LimitedRecord(NamedTuple):
 def is_within_limits(form: Form, value: object) -> bool:
     """Return True if `value` has no violation. It must match the hint in all other respects."""
     try:
-        form.write(value, 0)
+        form.check_limits(value)
     except Violation:
         return False
     return True

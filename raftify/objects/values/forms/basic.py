@@ -43,6 +43,7 @@ import struct
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextvars import ContextVar
+from copy import deepcopy
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import reduce
@@ -174,10 +175,13 @@ class Form:
     wires: tuple[object, ...] = ()
     #: The tag in a union in which another member has the same wire. "" means no tag.
     tag = ""
-    #: Values of this class are their own plain data, so an enclosing form can skip the call.
-    native: type | None = None
+    #: Values of these classes are their own plain data, so an enclosing form can skip the call.
+    #: The exception is an `int` outside of `MIN_INT` and `MAX_INT`.
+    natives: tuple[type, ...] = ()
     #: A value cannot be changed in place, so a transaction need not encode it again.
     is_immutable = True
+    #: False if neither this form nor a form in it checks a limit.
+    may_have_limits = False
     #: Only for the JSON of a value, such as that of `Base64Bytes`.
     encoding: TextEncoding | None = None
 
@@ -188,6 +192,19 @@ class Form:
     def read(self, plain: Any, depth: int) -> Any:
         """Return the value for plain data, or raise Mismatch."""
         raise NotImplementedError
+
+    def copy(self, value: Any) -> Any:
+        """Return an equal value that shares no mutable object with `value`.
+
+        `deepcopy` is slow, so the frequent forms copy only the parts that their hint allows to be
+        mutable. They check the class first, because a default need not match its hint.
+        """
+        return value if self.is_immutable else deepcopy(value)
+
+    def check_limits(self, value: Any) -> None:
+        """Raise the Violation that `write` would raise. `value` must match in other respects."""
+        if self.may_have_limits:
+            self.write(value, 0)
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         """Describe this form. `position` returns the position of the layout of an inner form."""
@@ -248,7 +265,7 @@ def wire_of(plain: Any) -> object:
     """Return what selects the member of a union: a class, the code of an extension, or a tag."""
     kind = type(plain)
     if kind is Ext:
-        return int(plain.code)
+        return plain.code
     if kind is list and plain and type(first := plain[0]) is Ext:
         if first.code == Extension.TAG and len(plain) == 2:
             return bytes(first.data)
@@ -258,10 +275,7 @@ def wire_of(plain: Any) -> object:
 
 
 def deeper(depth: int) -> int:
-    """Return `depth + 1`, the depth inside a container. Raise Mismatch above `MAX_DEPTH`.
-
-    The result is always true, so a caller can put this check into a condition.
-    """
+    """Return `depth + 1`, the depth inside a container. Raise Mismatch above `MAX_DEPTH`."""
     if depth >= MAX_DEPTH:
         raise Mismatch(
             f"the value has more than {MAX_DEPTH} levels, or contains itself: put its parts into a "
@@ -274,17 +288,16 @@ class _Native(Form):
     """None, `bool`, `str` or `bytes`, which MessagePack stores as they are."""
 
     def __init__(self, native: type) -> None:
-        self.native = native
         self.kind = self.label = "None" if native is NoneType else native.__name__
-        self.types = self.wires = (native,)
+        self.natives = self.types = self.wires = (native,)
 
     def write(self, value: Any, depth: int) -> Any:
-        if type(value) is not self.native:
+        if type(value) not in self.types:
             raise self.wrong(value)
         return value
 
     def read(self, plain: Any, depth: int) -> Any:
-        if type(plain) is not self.native:
+        if type(plain) not in self.types:
             raise self.unreadable(plain)
         return plain
 
@@ -293,7 +306,7 @@ class _Number(Form):
     """`int` or `float`. An `int` is valid for `float`, as for type checkers, and stays an `int`."""
 
     def __init__(self, *types: type) -> None:
-        self.native = types[0]
+        self.natives = types
         self.kind = self.label = types[0].__name__
         self.types, self.wires = types, (*types, Extension.LARGE_INT)
 
@@ -302,7 +315,7 @@ class _Number(Form):
             if MIN_INT <= value <= MAX_INT:
                 return value
             return Ext(Extension.LARGE_INT.value, pack_large_int(value))
-        if type(value) is not self.native:
+        if type(value) not in self.types:
             raise self.wrong(value)
         return value
 
@@ -319,9 +332,11 @@ class ExtensionForm(Form):
 
     def __init__(self, value_type: type, conversion: Conversion, kind: str = "") -> None:
         self.kind = self.label = self.tag = kind or value_type.__name__
+        self.conversion = conversion
         self._code, self._pack, self._unpack = conversion.code.value, *conversion[1:]
         self.types, self.wires = (value_type,), (self._code,)
         self.is_immutable = value_type is not bytearray
+        self._is_budgeted = self._code in _BUDGETED
 
     def write(self, value: Any, depth: int) -> Any:
         if type(value) not in self.types and real_class(type(value)) not in self.types:
@@ -338,10 +353,10 @@ class ExtensionForm(Form):
         if type(plain) is not Ext or plain.code != self._code:
             raise self.unreadable(plain)
         try:
-            value = self._unpack(bytes(plain.data))
+            value = self._unpack(plain.data)  # type: ignore[arg-type] # msgspec gives bytes
         except (ValueError, ArithmeticError, LookupError, OSError, struct.error) as error:
             raise Mismatch(f"invalid {self.label}: {error!s:.200}") from None
-        if self._code in _BUDGETED and (budget := BUDGET.get()):
+        if self._is_budgeted and (budget := BUDGET.get()):
             budget.check_scalar(value)
         return value
 
@@ -355,11 +370,14 @@ class _Decimal(ExtensionForm):
         self.wires += _INT.wires
 
     def write(self, value: Any, depth: int) -> Any:
-        return _INT.write(value, depth) if type(value) is int else super().write(value, depth)
+        if type(value) is int:
+            return _INT.write(value, depth)
+        return ExtensionForm.write(self, value, depth)  # optimized: `super()` is slower
 
     def read(self, plain: Any, depth: int) -> Any:
-        is_int = wire_of(plain) in _INT.wires
-        return _INT.read(plain, depth) if is_int else super().read(plain, depth)
+        if wire_of(plain) in _INT.wires:
+            return _INT.read(plain, depth)
+        return ExtensionForm.read(self, plain, depth)
 
 
 _INT: Final = _Number(int)
@@ -477,27 +495,26 @@ def _each(convert: Callable[[Any, int], Any], items: Iterable[Any], depth: int) 
 def _write_all(form: Form, values: Iterable[Any], depth: int) -> list[Any]:
     """Return the plain data of the items of a container.
 
-    If all items are their own plain data, this needs no call for each item. `deeper` in the
-    conditions only checks the depth.
+    If all items are their own plain data, this needs no call for each item.
     """
-    items = list(values)
-    if not items and deeper(depth):
-        return items
-    if form.native and {*map(type, items)} == {form.native}:
-        is_small = form.native is not int or MIN_INT <= min(items) <= max(items) <= MAX_INT
-        if is_small and deeper(depth):
-            return items
-    return _each(form.write, items, depth)
+    items = [*values]
+    natives = form.natives
+    for item in items:
+        if type(item) not in natives or (type(item) is int and not MIN_INT <= item <= MAX_INT):
+            return _each(form.write, items, depth)
+    deeper(depth)
+    return items
 
 
 def _read_all(form: Form, items: list[Any], depth: int) -> list[Any]:
     """Return the values for the plain items of a container, like `_write_all` in reverse."""
-    if not items and deeper(depth):
-        return []
-    if form.native and {*map(type, items)} == {form.native}:
-        # The plain data can be a default, which is read many times and must not be shared.
-        return items.copy()
-    return _each(form.read, items, depth)
+    natives = form.natives
+    for item in items:
+        if type(item) not in natives:
+            return _each(form.read, items, depth)
+    deeper(depth)
+    # The plain data can be a default, which is read many times and must not be shared.
+    return items.copy()
 
 
 class _Container(Form):
@@ -510,6 +527,7 @@ class _Container(Form):
         self.kind = self.label = container.__name__
         self.tag = "" if container in (list, dict) else self.kind
         self.is_immutable = container in (tuple, frozenset) and all(p.is_immutable for p in parts)
+        self.may_have_limits = any(part.may_have_limits for part in parts)
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         return TypeLayout(self.kind, {str(n): position(part) for n, part in enumerate(self._parts)})
@@ -547,6 +565,12 @@ class ItemsForm(_Container):
             return self._container(items)
         except (TypeError, ValueError, OverflowError) as error:
             raise Mismatch(f"invalid {self.label}: {error}") from None
+
+    def copy(self, value: Any) -> Any:
+        if type(value) is not self._container or self._container is deque:
+            return deepcopy(value)
+        part = self._parts[0]
+        return self._container(value if part.is_immutable else map(part.copy, value))
 
 
 class TupleForm(_Container):
@@ -612,6 +636,12 @@ class DictForm(_Container):
             raise Mismatch(f"invalid {self.label}: {error}") from None
         return items if self._container is dict else self._container(items)
 
+    def copy(self, value: Any) -> Any:
+        if type(value) is not dict:
+            return deepcopy(value)
+        keys, values = self._parts
+        return {keys.copy(key): values.copy(item) for key, item in value.items()}
+
 
 def split_pairs(plain: Any) -> tuple[list[Any], list[Any]]:
     """Return the plain keys and the plain values of a dict."""
@@ -649,6 +679,12 @@ class UnionForm(Form):
                 # In `dict | Counter`, a `Counter` belongs to the member that returns it exactly.
                 self._writers[kind].sort(key=lambda writer: writer[1].types[0] is not kind)
             self._readers.update(dict.fromkeys([tag.encode()] if tag else form.wires, form))
+            self.may_have_limits |= form.may_have_limits
+        self.natives = tuple(
+            kind
+            for kind, ((marker, form), *_) in self._writers.items()
+            if marker is None and kind in form.natives and self._readers[kind] is form
+        )
         self.label = " or ".join(form.label for form in self._members.values())
         self.is_immutable = all(form.is_immutable for form in self._members.values())
 
@@ -678,6 +714,10 @@ class UnionForm(Form):
                     'before it became a union with StoredAs("")'
                 )
         raise self.unreadable(plain)
+
+    def copy(self, value: Any) -> Any:
+        candidates = self._writers.get(type(value), ())
+        return candidates[0][1].copy(value) if len(candidates) == 1 else super().copy(value)
 
     def allow_default(self, value: object) -> None:
         for form in self._members.values():
@@ -717,6 +757,7 @@ class LaterForm(Form):
     """Stands for a recursive alias inside of itself. `target` is set when that form is complete."""
 
     is_immutable = False
+    may_have_limits = True
     target: Form
 
     def write(self, value: Any, depth: int) -> Any:
@@ -748,6 +789,8 @@ def limits_in(notes: Iterable[Any]) -> Iterator[tuple[str, Any]]:
 class LimitedForm(Form):
     """Checks limits such as `Field(ge=0)`: of an argument, or for `values/limits.py`."""
 
+    may_have_limits = True
+
     def __init__(self, inner: Form, limits: list[tuple[str, Any]]) -> None:
         self._inner, self._limits = inner, limits
         #: Values that pass without a check.
@@ -764,6 +807,13 @@ class LimitedForm(Form):
             if tolerates is None or not tolerates(self, violation, plain):
                 raise
         return plain
+
+    def check_limits(self, value: Any) -> None:
+        self._inner.check_limits(value)
+        self._check(value)
+
+    def copy(self, value: Any) -> Any:
+        return self._inner.copy(value)
 
     def allow_default(self, value: object) -> None:
         self._defaults.append(value)
@@ -790,19 +840,6 @@ class LimitedForm(Form):
 
     def unwrap(self) -> Form:
         return self._inner.unwrap()
-
-
-class ModelLimitsForm(LimitedForm):
-    """Checks the limits of a field of a pydantic class.
-
-    A value from JSON is still the input of the validators, which can strip or clamp it. So pydantic
-    checks its limits, at their place among the validators.
-    """
-
-    def read(self, plain: Any, depth: int) -> Any:
-        if IS_FROM_JSON.get():
-            return self._inner.read(plain, depth)
-        return super().read(plain, depth)
 
 
 class MergedLimitsForm(LimitedForm):

@@ -2,7 +2,8 @@
 
 A form checks the values of one type, and converts them to plain data for MessagePack and back
 (`basic.py`). Here the plain data is a map from the stored names of the fields to their values. The
-arguments of a call use such a form, too. `hints.py` finds the fields of a class.
+arguments of a call use such a form, too. `hints.py` finds the fields of a class, and `generated.py`
+has the loop over them.
 
 A decoded instance is built without its constructor. `__post_init__` and validators have run when it
 was created, and a second run can change it: a validator that converts euros to cents would turn the
@@ -56,17 +57,20 @@ from raftify.objects.values.forms.aliases import class_name
 from raftify.objects.values.forms.basic import (
     IS_FROM_JSON,
     IS_STORED,
-    MAX_INT,
-    MIN_INT,
     Form,
     Mismatch,
     TypeLayout,
     Violation,
-    deeper,
     pack,
     wire_of,
 )
 from raftify.objects.values.forms.budget import BUDGET
+from raftify.objects.values.forms.generated import (
+    FieldReader,
+    FieldWriter,
+    field_reader,
+    field_writer,
+)
 from raftify.objects.values.forms.pydantic_types import ModelCheck
 from raftify.objects.values.forms.scalars import Extension
 
@@ -87,6 +91,8 @@ FROM_JSON: Final = 0
 #: The name of the field for the extra values of a model.
 EXTRA: Final = "__pydantic_extra__"
 
+#: The attributes in which pydantic keeps the contents of a model.
+_MODEL_SLOTS: Final = ("__dict__", "__pydantic_fields_set__", EXTRA, "__pydantic_private__")
 _set: Final = object.__setattr__
 
 
@@ -149,13 +155,15 @@ class FieldsForm(Form):
     kind = "class"
     wires = (dict,)
     is_immutable = False
+    # A field can refer to this form before the other fields are known.
+    may_have_limits = True
 
     def __init__(self, owner: Any, purpose: Purpose) -> None:
         self.owner, self.purpose = owner, purpose
         self.label, self.tag, self.types = owner.__name__, class_name(owner), (dict,)
         self.attributes: list[Attribute] = []
         #: True after the form has read a map with a missing or an unknown field; see
-        #: `Codec.changed`.
+        #: `Codec.changed`. It never becomes False again.
         self.has_read_other_fields = False
         #: `read` calls `validate`. This is True only for arguments.
         self.validates = False
@@ -168,15 +176,17 @@ class FieldsForm(Form):
         self._by_name = {a.name: a for a in attributes}
         self._names = {*self._by_name}
         self._keys = {UNSET, IGNORABLE, ABSENT, *(a.stored_name for a in attributes)}
-        self._readers = [(a.name, a.stored_name, a.form.native, a.form) for a in attributes]
         # The order of the fields in the class must have no effect on the bytes of a record.
         self._sorted = sorted(attributes, key=lambda a: a.stored_name)
-        self._writers: list[tuple[str, str, Any, Form]] = [
-            (a.name, a.stored_name, a.form.native, a.form) for a in self._sorted
-        ]
+        # Generating a function takes about a millisecond, and a program uses only some of its
+        # forms. So the first call does it.
+        self._write_fields: FieldWriter = self._generate_and_write
+        self._read_fields: FieldReader = self._generate_and_read
         #: The fields that `write` can list under `IGNORABLE`. Only an argument has them.
         self._with_default: list[Attribute] = []
-        self._has_immutable_fields = all(a.form.is_immutable for a in attributes)
+        self._mutable = [(a.name, a.form) for a in attributes if not a.form.is_immutable]
+        self._limited = [(a.name, a.form) for a in self._sorted if a.form.may_have_limits]
+        self._python_names = {a.stored_name: a.name for a in attributes}
 
     def encode_defaults(self) -> None:
         """Encode the constant defaults. All forms of the hint must be defined.
@@ -218,20 +228,8 @@ class FieldsForm(Form):
     def write(self, value: Any, depth: int) -> Any:
         if type(value) not in self.types:
             raise self.wrong(value)
-        values, depth = self.take_apart(value), deeper(depth)
-        plain: dict[Any, Any] = {}
-        for name, stored_name, native, form in self._writers:
-            try:
-                item = values[name]
-                if type(item) is native and (native is not int or MIN_INT <= item <= MAX_INT):
-                    plain[stored_name] = item
-                else:
-                    plain[stored_name] = form.write(item, depth)
-            except KeyError:
-                if not self._by_name[name].is_optional:
-                    raise Mismatch("the field has no value").inside(f".{name}") from None
-            except Mismatch as error:
-                raise error.inside(f".{name}") from None
+        values = self.take_apart(value)
+        plain = self._write_fields(values, depth)
         if len(values) != len(plain):
             self._check_names(values)
         if self._with_default:
@@ -239,6 +237,15 @@ class FieldsForm(Form):
             if same:
                 plain[IGNORABLE] = same
         return plain
+
+    def _generate_and_write(self, values: dict[str, Any], depth: int) -> dict[Any, Any]:
+        triples = [(a.name, a.stored_name, a.form) for a in self._sorted]
+        self._write_fields = field_writer(triples, self._write_missing)
+        return self._write_fields(values, depth)
+
+    def _write_missing(self, name: str) -> None:
+        if not self._by_name[name].is_optional:
+            raise Mismatch("the field has no value")
 
     def _check_names(self, values: dict[str, Any]) -> None:
         """Raise Mismatch for an attribute that is not a field, unless it is only a cache."""
@@ -254,21 +261,8 @@ class FieldsForm(Form):
             if wire_of(plain) != self.tag.encode() or type(plain[1]) is not dict:
                 raise self.unreadable(plain)
             plain = plain[1]
-        values, depth = {}, deeper(depth)
-        is_complete = True
-        for name, stored_name, native, form in self._readers:
-            item = plain.get(stored_name, MISSING)
-            try:
-                if type(item) is native:
-                    values[name] = item
-                elif item is not MISSING:
-                    values[name] = form.read(item, depth)
-                else:
-                    is_complete = False
-                    self._read_missing(name, values)
-            except Mismatch as error:
-                raise error.inside(f".{name}") from None
-        if not is_complete or len(plain) != len(values):
+        values, is_complete = self._read_fields(plain, depth)
+        if not is_complete or len(plain) - (UNSET in plain) != len(values):
             self._check_unknown(plain, is_complete=is_complete)
         if self.has_constructor and IS_FROM_JSON.get():
             try:
@@ -277,13 +271,32 @@ class FieldsForm(Form):
                 raise Violation(f"{self.label} does not accept its fields: {error}") from None
         if self.validates and not IS_STORED.get():
             try:
-                self.validate(values if self._has_immutable_fields else deepcopy(values), plain)
+                self.validate(self._copy_fields(values), plain)
             except Exception as error:  # noqa: BLE001 - a validator can raise any
                 raise Violation(
                     f"{self.label} does not accept its fields: {error}. The member runs the "
                     "validators again, so they must accept their own result"
                 ) from None
         return self.build(values, plain)
+
+    def _generate_and_read(self, plain: dict[Any, Any], depth: int) -> tuple[dict[str, Any], bool]:
+        triples = [(a.name, a.stored_name, a.form) for a in self.attributes]
+        self._read_fields = field_reader(triples, self._read_missing)
+        return self._read_fields(plain, depth)
+
+    def _copy_fields(self, values: dict[str, Any]) -> dict[str, Any]:
+        """Like `copy`, for the attributes of an instance by their Python names."""
+        copied = values.copy()
+        for name, form in self._mutable:
+            if name in values:
+                copied[name] = form.copy(values[name])
+        return copied
+
+    def check_limits(self, value: Any) -> None:
+        values = self.take_apart(value)
+        for name, form in self._limited:
+            if name in values:
+                form.check_limits(values[name])
 
     def _read_missing(self, name: str, values: dict[str, Any]) -> None:
         """Put the default of a field that the map lacks into `values`, or raise Mismatch."""
@@ -354,7 +367,6 @@ class TypedDictForm(FieldsForm):
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
         self._stored_names = {a.name: a.stored_name for a in attributes}
-        self._python_names = {a.stored_name: a.name for a in attributes}
 
     def write(self, value: Any, depth: int) -> Any:
         plain = super().write(value, depth)
@@ -385,7 +397,7 @@ class NamedTupleForm(FieldsForm):
 
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
-        self.is_immutable = self._has_immutable_fields
+        self.is_immutable = not self._mutable
 
     def take_apart(self, value: Any) -> dict[str, Any]:
         # An instance of a subclass can have attributes, which `write` refuses.
@@ -453,6 +465,11 @@ class DataclassForm(FieldsForm):
             _set(instance, "__dict__", values)
         return instance
 
+    def copy(self, value: Any) -> Any:
+        if type(value) is self.owner and (values := self.take_apart(value)).keys() == self._names:
+            return self.build(self._copy_fields(values), {})
+        return deepcopy(value)
+
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         if self._is_pydantic:
             given = [a.name for a in self.attributes if not _has_default(a, plain)]
@@ -514,12 +531,37 @@ class ModelForm(FieldsForm):
         self.types = (owner, origin) if origin else (owner,)
         self._check = ModelCheck(owner)
         self._private = private if owner.__private_attributes__ else None
+        self._is_root = owner.__pydantic_root_model__
+        # Optimized: the descriptors are faster than `object.__setattr__`, which looks for them.
+        self._setters = [_setter(owner, name) for name in _MODEL_SLOTS]
         self.validates = purpose is Purpose.ARGUMENT
         self.has_constructor = self.validates
         if purpose is Purpose.RECORD:
             # pydantic checks the attributes of its models, but not those of their other bases.
             mixins = [b for b in owner.__mro__ if not hasattr(b, "__pydantic_root_model__")]
             _check_class_attributes(mixins, {*owner.model_fields, *owner.__private_attributes__})
+
+    def define(self, attributes: list[Attribute]) -> None:
+        super().define(attributes)
+        #: The names of the fields without `EXTRA`, in Python and in the map.
+        self._declared = self._names - {EXTRA}
+        self._stored = {a.stored_name for a in attributes if a.name != EXTRA}
+        self._allows_extra = EXTRA in self._names
+        #: The stored names of the fields of an argument that a leader can ignore if they are unset.
+        self._generated: set[str] = set()
+
+    def encode_defaults(self) -> None:
+        super().encode_defaults()
+        if self.purpose is Purpose.ARGUMENT:
+            # An unset field without a constant default has a value from its factory. With a
+            # constant default, the comparison in `FieldsForm.write` decides, because an unset list
+            # can have been changed in place. `model_construct` can leave a required field unset,
+            # but the program chose it.
+            self._generated = {
+                a.stored_name
+                for a in self.attributes
+                if a.default is MISSING and a.name != EXTRA and not self.needs_from_json(a)
+            }
 
     def take_apart(self, value: Any) -> dict[str, Any]:
         if self._private and value.__pydantic_private__ != (initial := self._private()):
@@ -530,56 +572,59 @@ class ModelForm(FieldsForm):
                 raise Mismatch(problem).inside(f".{names[0]}")
         values: dict[str, Any] = value.__dict__
         extra = value.__pydantic_extra__
-        if EXTRA in self._names:
+        if self._allows_extra:
             return values | {EXTRA: extra}
         # `model_validate(extra="allow")` gives extra values to any model, which `write` refuses.
         return values | extra if extra else values
 
     def write(self, value: Any, depth: int) -> Any:
-        plain = super().write(value, depth)
+        plain = FieldsForm.write(self, value, depth)  # optimized: `super()` is slower
         given = value.__pydantic_fields_set__
+        if self._allows_extra or not self._declared.issubset(given):
+            self._list_unset(value, given, plain)
+        return plain
+
+    def _list_unset(self, value: Any, given: set[str], plain: dict[Any, Any]) -> None:
+        """Add `UNSET` to the map, and for an argument also the generated values to `IGNORABLE`."""
         unset = [a.stored_name for a in self._sorted if a.name not in given and a.name != EXTRA]
         if extra := value.__pydantic_extra__:
             unset += [f"{EXTRA}.{name}" for name in extra if name not in given]
         if unset:
             plain[UNSET] = unset
-            if self.purpose is Purpose.ARGUMENT:
-                # An unset field without a constant default has a value from its factory, which a
-                # leader can ignore. With a constant default, the comparison in `FieldsForm.write`
-                # decides, because an unset list can have been changed in place.
-                # `model_construct` can leave a required field unset, but the program chose it.
-                declared = self.owner.__pydantic_fields__
-                generated = [
-                    a.stored_name
-                    for a in self._sorted
-                    if a.default is MISSING
-                    and a.name in declared
-                    and not declared[a.name].is_required()
-                ]
-                if ignorable := [name for name in unset if name in generated]:
-                    plain[IGNORABLE] = [*plain.get(IGNORABLE, ()), *ignorable]
-        return plain
+            if self._generated and (ignorable := [n for n in unset if n in self._generated]):
+                plain[IGNORABLE] = [*plain.get(IGNORABLE, ()), *ignorable]
 
     def _given(self, plain: dict[Any, Any]) -> set[str]:
         """Return the names for `model_fields_set`: the fields in the map that are not unset."""
-        unset = listed(plain, UNSET)
-        names = {n for n, s, _, _ in self._readers if s in plain and s not in unset}
-        names.discard(EXTRA)
+        names = self._declared.copy()
+        if self.has_read_other_fields:  # otherwise the map has each field
+            names.difference_update(map(self._python_names.get, self._stored - plain.keys()))
+        if UNSET in plain:
+            for name in listed(plain, UNSET):
+                names.discard(self._python_names.get(name, ""))
         return names
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
-        instance = object.__new__(self.owner)
-        extra = values.pop(EXTRA, None)
         given = self._given(plain)
+        extra = values.pop(EXTRA, None) if self._allows_extra else None
         if extra:
             unset = listed(plain, UNSET)
             given.update(name for name in extra if f"{EXTRA}.{name}" not in unset)
             self._adopt(extra, values, plain)
-        _set(instance, "__dict__", values)
-        _set(instance, "__pydantic_fields_set__", given)
-        if not self.owner.__pydantic_root_model__:
-            _set(instance, EXTRA, extra)
-            _set(instance, "__pydantic_private__", self._private() if self._private else None)
+        instance = object.__new__(self.owner)
+        set_attributes, set_given, set_extra, set_private = self._setters
+        set_attributes(instance, values)
+        set_given(instance, given)
+        if not self._is_root:
+            set_extra(instance, extra)
+            set_private(instance, self._private() if self._private else None)
+        return instance
+
+    def copy(self, value: Any) -> Any:
+        if type(value) is not self.owner or self._private or value.__dict__.keys() != self._names:
+            return deepcopy(value)
+        instance = self.build(self._copy_fields(value.__dict__), {})
+        _set(instance, "__pydantic_fields_set__", {*value.__pydantic_fields_set__})
         return instance
 
     def _adopt(
@@ -603,15 +648,26 @@ class ModelForm(FieldsForm):
         return bool(self.owner.__pydantic_fields__[attribute.name].is_required())
 
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
+        names = self._given(plain)
+        if len(names) == len(values):  # each field is set, and there are no extra values
+            return self._check.run(values, {})
         # pydantic does not validate defaults, so the unset fields are omitted. But a caller could
         # list any field as unset to avoid its validator. So an unset field is omitted only if it
         # equals its constant default.
         fields, extra = values.copy(), dict(values.get(EXTRA, ()))
-        names = self._given(plain) | {a.name for a in self.attributes if not _has_default(a, plain)}
-        names |= self._adopt(extra, fields, plain)
-        if self.owner.__pydantic_root_model__:
+        unset = [a for a in self.attributes if a.name not in names]
+        names |= {a.name for a in unset if not _has_default(a, plain)}
+        if extra:
+            names |= self._adopt(extra, fields, plain)
+        if self._is_root:
             names.add("root")
         return self._check.run({name: fields[name] for name in names - {EXTRA}}, extra)
+
+
+def _setter(owner: type, name: str) -> Callable[[Any, Any], None]:
+    """Return a function that does `object.__setattr__` for the attribute `name` of an instance."""
+    descriptor = next((vars(base)[name] for base in owner.__mro__ if name in vars(base)), None)
+    return getattr(descriptor, "__set__", lambda instance, value: _set(instance, name, value))
 
 
 def _slots_of(owner: type) -> set[str]:

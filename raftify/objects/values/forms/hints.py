@@ -69,6 +69,7 @@ from raftify.objects.values.forms.basic import (
 from raftify.objects.values.forms.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
 from raftify.objects.values.forms.pydantic_types import (
     CheckedForm,
+    ModelLimitsForm,
     RecordForm,
     check_supported,
     checks_in,
@@ -216,7 +217,7 @@ class FormBuilder:
             return CheckedForm(form, limits, checks)
         if not (limits and self._checks_limits):
             return form
-        return LimitedForm(form, limits) if needs_checks else basic.ModelLimitsForm(form, limits)
+        return LimitedForm(form, limits) if needs_checks else ModelLimitsForm(form, limits)
 
     def _single(self, hint: Any, place: str) -> Form:
         """Return the form of a hint that is not a union."""

@@ -49,6 +49,8 @@ from typing import Any, Final, get_args, get_origin
 from raftify.errors import ConfigError
 from raftify.objects.values.forms.aliases import annotate
 from raftify.objects.values.forms.basic import (
+    IS_FROM_JSON,
+    IS_STORED,
     Form,
     LimitedForm,
     TextEncoding,
@@ -303,11 +305,26 @@ class RecordForm(LimitedForm):
                 raise violation from None
 
 
+class ModelLimitsForm(LimitedForm):
+    """Checks the limits of a field of a pydantic class.
+
+    A value from JSON is still the input of the validators, which can strip or clamp it. So pydantic
+    checks its limits, at their place among the validators.
+    """
+
+    def read(self, plain: Any, depth: int) -> Any:
+        value = self._inner.read(plain, depth)
+        if not (IS_STORED.get() or IS_FROM_JSON.get()):
+            self._check(value)
+        return value
+
+
 class ModelCheck:
     """Runs the validators of a pydantic model or dataclass on the values of an instance."""
 
     def __init__(self, owner: Any) -> None:
         self._owner = owner
+        self._is_root = getattr(owner, "__pydantic_root_model__", False)
 
     def run(self, values: dict[str, Any], extra: dict[str, Any]) -> Any:
         """Return the instance for `values`, which have the names of the fields.
@@ -315,21 +332,27 @@ class ModelCheck:
         Raises:
             ValueError: pydantic refuses them.
         """
-        if repeated := extra.keys() & {*self._owner.__pydantic_fields__, *self._aliases.values()}:
-            raise ValueError(f"the extra value {min(repeated)} has the name of a field")
-        given = self._encoded(_EXTRA, dict(extra))
-        for name, value in values.items():
-            given[self._aliases.get(name, name)] = self._encoded(name, value)
-        is_root = getattr(self._owner, "__pydantic_root_model__", False)
+        # A validator can change its input, so it gets a new dict in each case.
+        is_input = not (extra or self._aliases or self._encoders)
+        given = values.copy() if is_input else self._input(values, extra)
         try:
             return self._owner.__pydantic_validator__.validate_python(
-                given["root"] if is_root else given,
+                given["root"] if self._is_root else given,
                 strict=False,
                 by_alias=bool(self._aliases),
                 by_name=True,
             )
         except ValueError as error:
             raise ValueError(_describe(error)) from None
+
+    def _input(self, values: dict[str, Any], extra: dict[str, Any]) -> dict[str, Any]:
+        """Return the input that gives these values: with aliases as keys, and encoded again."""
+        if repeated := extra.keys() & {*self._owner.__pydantic_fields__, *self._aliases.values()}:
+            raise ValueError(f"the extra value {min(repeated)} has the name of a field")
+        given: dict[str, Any] = self._encoded(_EXTRA, dict(extra))
+        for name, value in values.items():
+            given[self._aliases.get(name, name)] = self._encoded(name, value)
+        return given
 
     def _encoded(self, name: str, value: Any) -> Any:
         encoder = self._encoders.get(name)

@@ -12,7 +12,7 @@ conversions.
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import date, datetime, time, timedelta
+from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
 from enum import IntEnum
 from struct import Struct
@@ -59,14 +59,22 @@ class Conversion(NamedTuple):
 
 _DAY: Final = Struct(">HBB")
 _CLOCK: Final = Struct(">BBBIB")
+#: `_DAY` and `_CLOCK` in one.
+_DATETIME: Final = Struct(_DAY.format + _CLOCK.format[1:])
 _DURATION: Final = Struct(">iII")
+#: The position of `fold` in the bytes of a `datetime`. The zone follows it.
+_FOLD_AT: Final = _DATETIME.size - 1
+#: The zones for the bytes from that position on, if `fold` is 0.
+_FREQUENT_ENDINGS: Final[dict[bytes, tzinfo | None]] = {
+    b"\0" + pack_zone(time(tzinfo=zone)): zone for zone in (None, UTC)
+}
 
 
 def _pack_date(value: date) -> bytes:
     return _DAY.pack(value.year, value.month, value.day)
 
 
-def _pack_time(value: time | datetime) -> bytes:
+def _pack_time(value: time) -> bytes:
     clock = _CLOCK.pack(value.hour, value.minute, value.second, value.microsecond, value.fold)
     return clock + pack_zone(value)
 
@@ -77,7 +85,19 @@ def _unpack_time(data: bytes) -> time:
     return time(hour, minute, second, microsecond, zone, fold=fold)
 
 
+def _pack_datetime(at: datetime) -> bytes:
+    local = _DATETIME.pack(
+        at.year, at.month, at.day, at.hour, at.minute, at.second, at.microsecond, at.fold
+    )
+    return local + pack_zone(at)
+
+
 def _unpack_datetime(data: bytes) -> datetime:
+    # Optimized: most times have no `fold`, and a zone that does not depend on the local time.
+    if (ending := data[_FOLD_AT:]) in _FREQUENT_ENDINGS:
+        year, month, mday, hour, minute, second, microsecond, _ = _DATETIME.unpack_from(data)
+        zone = _FREQUENT_ENDINGS[ending]
+        return datetime(year, month, mday, hour, minute, second, microsecond, zone)
     day = date(*_DAY.unpack_from(data))
     hour, minute, second, microsecond, fold = _CLOCK.unpack_from(data, _DAY.size)
     clock = time(hour, minute, second, microsecond, fold=fold)
@@ -128,9 +148,7 @@ CONVERSIONS: Final[dict[type, Conversion]] = {
     UUID: Conversion(Extension.UUID, lambda value: value.bytes, lambda data: UUID(bytes=data)),
     real_class(date): Conversion(Extension.DATE, _pack_date, lambda data: date(*_DAY.unpack(data))),
     time: Conversion(Extension.TIME, _pack_time, _unpack_time),
-    real_class(datetime): Conversion(
-        Extension.DATETIME, lambda value: _pack_date(value) + _pack_time(value), _unpack_datetime
-    ),
+    real_class(datetime): Conversion(Extension.DATETIME, _pack_datetime, _unpack_datetime),
     timedelta: Conversion(
         Extension.TIMEDELTA,
         lambda value: _DURATION.pack(value.days, value.seconds, value.microseconds),
