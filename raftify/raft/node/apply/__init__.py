@@ -7,5 +7,6 @@ condition.py          knows whether the state may be read, saved or used by a le
 state_comparison.py   compares the digests of the members, and reacts to a difference
 persistence.py        opens and closes the files of a `PersistentStateMachine`
 reads.py              lets concurrent reads share one read index
+overlap.py            runs a single query on the leader during its round of heartbeats
 queries.py            answers a batch of queries with the `query` method of the state machine
 """
