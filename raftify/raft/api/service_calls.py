@@ -9,7 +9,7 @@ it has computed from an old state.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Any
 
 from raftify.errors import ConfigError, RaftifyError, is_retryable
@@ -32,7 +32,9 @@ class Leadership:
         #: The term in which `append` works.
         self.term = term
 
-    def append(self, data: bytes, *, use_reserve: bool = False) -> asyncio.Future[bytes]:
+    def append(
+        self, data: bytes, *, use_reserve: bool = False, on_commit: Callable[[], bool] | None = None
+    ) -> asyncio.Future[bytes]:
         """Replicate an entry that no client can propose; return the future result of `apply`.
 
         `apply` recognizes it by `entry_is_from_leader`. Entries are appended in the order of the
@@ -44,14 +46,24 @@ class Leadership:
             use_reserve: the entry may exceed the storage quota, up to an eighth of
                 `Config.storage_reserve_bytes`. Use it for entries that do not enlarge the state,
                 so that users can delete data when the storage is full.
+            on_commit: is called on the event loop when the entry is committed, before `apply` and
+                in the order of the log. It is not called if the future is done by then. If the
+                outcome of `apply` is known already, it can answer the callers, and return True. The
+                entry can then be late (`PersistentStateMachine.allows_late_apply`), and so can the
+                future. Later reads see the entry, but `Raft.request` does not wait for it.
 
         Raises:
             ConfigError: an argument is invalid.
         """
         header = RESERVE_HEADER if check_bool("use_reserve", use_reserve) else LEADER_HEADER
+        if on_commit is not None and not callable(on_commit):
+            raise ConfigError(f"on_commit must be a function, not {short_repr(on_commit)}")
         loop = self._node.state.check_loop()
         queue = self._node.context.queue
-        return queue.put_proposal(header + payload(data), loop, float("inf"), self.term)
+        future = queue.put_proposal(header + payload(data), loop, float("inf"), self.term)
+        if on_commit is not None and not future.done():
+            queue.commit_callbacks[future] = on_commit
+        return future
 
     @property
     def available_bytes(self) -> int:

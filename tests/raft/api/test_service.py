@@ -282,6 +282,37 @@ async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
     for data, use_reserve in ((text, False), (b"", text)):
         with pytest.raises(ConfigError):
             await leadership.append(data, use_reserve=use_reserve)
+    with pytest.raises(ConfigError, match="on_commit must be a function"):
+        await leadership.append(b"", on_commit=text)
+
+
+@simulated(machine=Journal)
+async def test_on_commit_runs_before_apply_and_only_for_a_committed_entry(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    leader = await cluster.leader()
+    leadership = leader.raft.leadership(leader.raft.metrics().term)
+    cluster.logger.setLevel("ERROR")
+    cluster.logger.addHandler(caplog.handler)
+    seen: list[list[bytes]] = []
+
+    def on_commit() -> bool:
+        seen.append([*journal(leader.raft)])
+        return True
+
+    def fail() -> bool:
+        raise ValueError
+
+    assert await leadership.append(b"a", on_commit=fail) == b"1"
+    assert "`on_commit` of entry" in caplog.text
+    assert await leadership.append(b"b", on_commit=on_commit) == b"2"
+    cluster.network.isolate(leader.name)
+    with pytest.raises(OutcomeUnknown):
+        await leadership.append(b"c", on_commit=on_commit)
+    cluster.heal()
+    await cluster.converge()
+    await asyncio.sleep(0.5)
+    assert (seen, leader.runtime.context.queue.commit_callbacks) == ([[b"a"]], {})
 
 
 @simulated(machine=Journal)

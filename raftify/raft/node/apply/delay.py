@@ -9,6 +9,10 @@ within the next 20 ms, and are applied together at the end of that time. If a re
 entry 9, the entries 8 and 9 are applied at once, and so are all entries of the next 0.1 s. So a
 member with frequent reads has no late entries, and its reads do not wait for them.
 
+On a leader, an entry can be late only if its callers were answered at the commit
+(`Leadership.append`). Such an entry also counts as late while it is applied at once, so that a
+stale read on the leader still sees each acknowledged write.
+
 A program can read its state machine directly, and the node does not notice that. So only a state
 machine with `PersistentStateMachine.allows_late_apply` has late entries.
 
@@ -93,6 +97,13 @@ class ApplyDelay:
         self._next_batch = now + self._seconds
         self._apply(self._take(now) + entries)
 
+    def on_answered(self, index: int) -> None:
+        """Let `catch_up` wait for the committed entry `index`, whose callers have their results."""
+        self._late_index = index
+        self._catch_up_until = asyncio.get_running_loop().time() + _CATCH_UP_SECONDS
+        if self._machine is not None:
+            self._machine.is_late = True
+
     def _may_delay(self, now: float) -> bool:
         state = self._state
         is_needed = state.has_apply_waiters or state.is_quitting or not state.has_data
@@ -128,7 +139,7 @@ class ApplyDelay:
 
     @property
     def is_late(self) -> bool:
-        """True while the state lacks an entry that was delayed."""
+        """True while the state lacks an entry that was delayed, or answered at its commit."""
         return self._state.applied < self._late_index
 
     def on_applied(self) -> None:

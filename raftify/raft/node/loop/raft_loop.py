@@ -46,7 +46,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftify.core.ready import Ready
-from raftify.core.types import Message, MessageType, Role, Snapshot
+from raftify.core.types import Entry, Message, MessageType, Role, Snapshot
 from raftify.errors import MalformedMessage, OutcomeUnknown, RaftifyError, Rejected
 from raftify.raft.node.apply.applier import Applier
 from raftify.raft.node.apply.delay import ApplyDelay
@@ -381,7 +381,17 @@ class RaftLoop:
         self._raw.advance_append_async(ready)
         if committed:
             self._advance_applied(conf_applied)
-            self._delay.on_committed(committed, is_awaited=self._raw.role is Role.LEADER)
+            self._pass_on_committed(committed)
+
+    def _pass_on_committed(self, entries: list[Entry]) -> None:
+        """Let the leader's program answer the callers of `entries`, and have them applied."""
+        is_awaited = False
+        if self._raw.role is Role.LEADER:
+            answered = self._requests.on_committed(entries)
+            is_awaited = len(answered) < len(entries)
+            if answered:
+                self._delay.on_answered(answered[-1])
+        self._delay.on_committed(entries, is_awaited=is_awaited)
 
     def _begin_snapshot(self, snapshot: Snapshot) -> Membership | None:
         """Apply the membership of a received snapshot, and pause the applier until the restore."""

@@ -80,6 +80,8 @@ class RaftLoopQueue:
         self.calls: deque[Callable[[], None]] = deque()
         self.proposals: list[Proposal] = []
         self.urgent_proposals: list[Proposal] = []
+        #: The `on_commit` of `Leadership.append`, by the future of its proposal.
+        self.commit_callbacks: dict[asyncio.Future[bytes], Callable[[], bool]] = {}
         #: This node has created an urgent session, or has received an urgent proposal.
         self.expects_urgent = False
         self.tick_due = False
