@@ -92,6 +92,10 @@ class MemberClocks:
     def end_term(self) -> None:
         self._term_offset = None
 
+    def monotonic(self) -> float:
+        """Return the monotonic clock, which needs no comparison with the other members."""
+        return self._machine()[1]
+
     def time_and_monotonic(self) -> tuple[float, float]:
         """Return the wall clock, or that of a majority, and the monotonic clock."""
         time, monotonic = self._machine()
