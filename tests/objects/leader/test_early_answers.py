@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, NoReturn
 
@@ -11,6 +11,7 @@ import pytest
 
 from raftify.errors import Overloaded, StorageFull
 from raftify.objects.api.json_calls import JsonCommands, read_json
+from raftify.objects.api.member import Member
 from raftify.objects.leader.pipeline import _MAX_ANSWERED, _MAX_ANSWERED_BYTES
 from tests.objects.leader.ledger import RUNS, Gate, Ledger, Refused, balance, roles_with_sessions
 from tests.support.states import (
@@ -28,7 +29,7 @@ async def client_of(members: Members) -> AsyncIterator[SimulatedClient[Ledger]]:
     await roles_with_sessions(members)
     client = SimulatedClient(Ledger, members.cluster)
     await client.call(Ledger.revision)
-    await asyncio.sleep(2)  # for the leader's first comparison
+    await asyncio.sleep(0.3)  # for the leader's first comparison
     yield client
     for node in members.cluster.running():
         node.unstall()
@@ -112,7 +113,7 @@ async def test_each_later_read_sees_the_change(members: Members, kind: str) -> N
         async def as_json() -> int:
             return int((await read_json(client.client, "total", "{}", 5)).text)
 
-        read = {
+        reads: dict[str, Callable[[], Awaitable[int]]] = {
             "client": lambda: client.read(Ledger.total),
             "json": as_json,
             "leader": lambda: members.read(leader, Ledger.total),
@@ -120,7 +121,8 @@ async def test_each_later_read_sees_the_change(members: Members, kind: str) -> N
             "follower": lambda: members.read(follower, Ledger.total),
             "stale": lambda: stale.run(lambda _: stale.read(Ledger.total)),
             "stale function": lambda: stale.run(lambda _: stale.read(total)),
-        }[kind]
+        }
+        read = reads[kind]
         assert await read() == 0
         leader.apply_latency = follower.apply_latency = 0.02
         await client.call(Ledger.deposit, 1)
@@ -131,29 +133,30 @@ async def test_each_later_read_sees_the_change(members: Members, kind: str) -> N
         assert await read() == 2
 
 
+@pytest.mark.parametrize("has_revision", [False, True])
 @pytest.mark.parametrize("role", [0, 1])
 @replicated(Ledger)
-async def test_a_watch_begins_after_an_answered_command(members: Members, role: int) -> None:
+async def test_a_watch_begins_after_an_answered_command(
+    members: Members, role: int, has_revision: bool
+) -> None:
     async with client_of(members) as client:
         node = (await members.roles())[role]
         node.apply_latency = 0.02
-        first = await client.call(Ledger.revision)
+        await client.call(Ledger.deposit, 1)
+        revision = await client.call(Ledger.revision)
+        has_begun = asyncio.Event()
 
-        async def next_revision(member: Any, after: int | None) -> int:
-            watch = await member.watch(after=after)
-            started.set()
+        async def next_revision(member: Member[Ledger]) -> int:
+            watch = await member.watch(after=revision if has_revision else None)
+            has_begun.set()
             change = await anext(watch)
             await watch.aclose()
-            return int(change.revision)
+            return change.revision
 
-        for number, after in enumerate((first, None)):
-            started = asyncio.Event()
-            watching = members.callers[node].run(lambda m, after=after: next_revision(m, after))  # type: ignore[misc]
-            task = asyncio.create_task(watching)
-            await started.wait()
-            await client.call(Ledger.deposit, 1)
-            assert await task == first + 1 + 2 * number
-            await client.call(Ledger.deposit, 1)
+        watching = asyncio.create_task(members.callers[node].run(next_revision))
+        await has_begun.wait()
+        await client.call(Ledger.deposit, 1)
+        assert await watching == revision + 1
 
 
 @replicated(Ledger)

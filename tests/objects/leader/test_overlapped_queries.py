@@ -49,7 +49,7 @@ async def distant_followers(members: Members) -> AsyncIterator[Scene]:
     leader, *followers = await members.roles()
     scene = Scene(leader, followers, SimulatedClient(Bank, cluster), [])
     await members.call(leader, Bank.deposit, "a")
-    await asyncio.sleep(2)  # for the leader's first comparison
+    await asyncio.sleep(0.3)  # for the leader's first comparison
     assert await scene.read() == 1
     service = members.callers[leader]._service
     assert service is not None

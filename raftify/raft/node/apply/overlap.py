@@ -23,13 +23,12 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
 from raftify.errors import NotLeader, ProposalDropped
 from raftify.errors.debuggers import is_debugging
 from raftify.errors.reasons import ErrorReason
-from raftify.raft.node.apply.queries import Query
+from raftify.raft.node.apply.queries import Query, QueryHost
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
 
@@ -39,9 +38,6 @@ _SLOW_SHARE: Final = 0.5
 #: sends them. The attempt begins afterwards, because it would delay them.
 _SEND_ITERATIONS: Final = 2
 
-#: Starts a query that resolves the future. It returns False if no `Service` answers the queries.
-StartAttempt = Callable[[bytes, asyncio.Future[bytes]], bool]
-
 
 class OverlappedQuery:
     """One query during its request for a read index. End it with `confirm` or `drop`.
@@ -50,11 +46,11 @@ class OverlappedQuery:
     """
 
     def __init__(
-        self, context: NodeContext, runner: StateMachineRunner, start: StartAttempt, query: Query
+        self, context: NodeContext, runner: StateMachineRunner, host: QueryHost, query: Query
     ) -> None:
         self._context = context
         self._runner = runner
-        self._start = start
+        self._host = host
         self._future, self._data = query
         self._loop = self._future.get_loop()
         #: None unless the `Service` has received the query.
@@ -84,7 +80,7 @@ class OverlappedQuery:
         self._loads = condition.loads
         self._started_at = self._loop.time()
         attempt = self._loop.create_future()
-        if self._start(self._data, attempt):
+        if self._host.start_query(self._data, attempt):
             attempt.add_done_callback(self._on_ended)
             self._attempt = attempt
 
