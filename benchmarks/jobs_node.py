@@ -7,8 +7,8 @@ from datetime import UTC, datetime
 from time import time
 
 from benchmarks.load import percentile
-from benchmarks.process import Setup, raft_config, run_process, serve
-from raftify import Client, Config, Node, State, Table, command, context, effect, query
+from benchmarks.process import Setup, create_node, run_process, serve, state_of
+from raftify import Client, State, Table, command, context, effect, query
 from raftify.concurrency.tasks import settle
 
 #: The timers that one command schedules.
@@ -86,9 +86,7 @@ def _summary(seconds: list[float]) -> dict[str, float]:
 async def run_node(setup: Setup) -> None:
     async def state() -> dict[str, object]:
         writes = await node.with_options(stale=True).read(lambda all_: all_.rings + all_.calls)
-        metrics = node.raft.metrics()
-        leads = node.raft.is_leader()
-        return {"leader": leads, "term": metrics.term, "writes": writes, "last": metrics.last_index}
+        return state_of(node.raft, writes) | {"last": node.raft.metrics().last_index}
 
     async def plan(count: int, first: float, gap: float, kind: str) -> None:
         patient = node.with_options(timeout=120)
@@ -119,14 +117,7 @@ async def run_node(setup: Setup) -> None:
             if has_rung and time() >= end:
                 return len(seconds), _summary(seconds)
 
-    async with Node(
-        Timers,
-        address=setup.addresses[setup.index],
-        cluster=setup.addresses,
-        data_dir=setup.directory,
-        config=Config(raft_config=raft_config()),
-        subprocess="subprocess" in setup.options,
-    ) as node:
+    async with create_node(Timers, setup) as node:
         await serve(lambda _: node.call(Timers.call), state, plan, lateness, effects, call_until)
 
 

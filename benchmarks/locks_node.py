@@ -7,9 +7,9 @@ from time import process_time
 
 from benchmarks.load import Round, run_round
 from benchmarks.objects_node import cpu_of_descendants
-from benchmarks.process import Setup, raft_config, run_process
+from benchmarks.process import Setup, create_node, run_process, state_of
 from examples.support.children import serve_commands
-from raftify import Client, Config, Locks, Node
+from raftify import Client, Locks
 
 
 class Printers(Locks):
@@ -21,17 +21,10 @@ async def cpu() -> float:
 
 
 async def run_member(setup: Setup) -> None:
-    async with Node(
-        Printers,
-        address=setup.addresses[setup.index],
-        cluster=setup.addresses,
-        data_dir=setup.directory,
-        config=Config(raft_config=raft_config()),
-        subprocess="subprocess" in setup.options,
-    ) as node:
+    async with create_node(Printers, setup) as node:
 
-        async def state() -> dict[str, int]:
-            return {"leader": node.raft.is_leader(), "term": node.raft.metrics().term, "writes": 0}
+        async def state() -> dict[str, object]:
+            return state_of(node.raft, writes=0)
 
         await serve_commands({"cpu": cpu, "state": state})
 

@@ -16,9 +16,9 @@ from typing import Any
 import grpc
 
 from benchmarks.load import PAYLOAD, Round, run_round, run_round_in_threads
-from benchmarks.process import Setup, run_process, serve
+from benchmarks.process import Setup, create_node, run_process, serve, state_of
 from examples.support.children import Handler
-from raftify import Client, Node, State, Table, blocking, command, query
+from raftify import Client, State, Table, blocking, command, query
 from raftify.coordination.etcd import etcd_pb2
 
 KEYS = [f"k{number:07}" for number in range(200)]
@@ -75,11 +75,9 @@ async def serve_threads(request: Callable[[], object]) -> None:
 async def run_node(setup: Setup) -> None:
     async def state() -> dict[str, object]:
         writes = await node.with_options(stale=True).read(lambda store: store.count)
-        return {"leader": node.raft.is_leader(), "term": node.raft.metrics().term, "writes": writes}
+        return state_of(node.raft, writes)
 
-    address = setup.addresses[setup.index]
-    node = Node(Store, address=address, cluster=setup.addresses, data_dir=setup.directory)
-    async with node:
+    async with create_node(Store, setup) as node:
         await serve(lambda _: node.call(Store.increment), state)
 
 
