@@ -2,22 +2,14 @@
 
 from __future__ import annotations
 
-import os
-from time import process_time
-
 from benchmarks.load import Round, run_round
-from benchmarks.objects_node import cpu_of_descendants
-from benchmarks.process import Setup, create_node, run_process, state_of
+from benchmarks.process import Setup, cpu, create_node, run_process, state_of
 from examples.support.children import serve_commands
 from raftify import Client, Locks
 
 
 class Printers(Locks):
     """It has only locks."""
-
-
-async def cpu() -> float:
-    return process_time() + cpu_of_descendants(os.getpid())
 
 
 async def run_member(setup: Setup) -> None:

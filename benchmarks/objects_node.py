@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import astuple, dataclass, field
-from pathlib import Path
 from random import randrange
-from time import perf_counter, process_time
+from time import perf_counter
 from typing import Any
 
 from benchmarks.load import Round, run_round
@@ -99,20 +96,6 @@ async def keep_busy() -> None:
         await asyncio.sleep(0)
 
 
-def cpu_of_descendants(pid: int) -> float:
-    """Return the CPU seconds of the running processes below `pid`. Only Linux reports them."""
-    seconds = 0.0
-    for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with suppress(FileNotFoundError, ProcessLookupError):  # a thread or a process has ended
-            for child in children.read_text().split():
-                user, system = (
-                    Path(f"/proc/{child}/stat").read_text().rpartition(")")[2].split()[11:13]
-                )
-                seconds += (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
-                seconds += cpu_of_descendants(int(child))
-    return seconds
-
-
 async def serve_node(
     raft: Raft, call: Call, read: Call, count: Callable[[], Awaitable[int]]
 ) -> None:
@@ -143,10 +126,7 @@ async def serve_node(
     async def state() -> dict[str, object]:
         return {"leader": raft.is_leader(), "term": raft.metrics().term, "writes": await count()}
 
-    async def cpu() -> float:
-        return process_time() + cpu_of_descendants(os.getpid())
-
-    await serve(lambda _: call("counter"), cpu, fill, write_named, read_named, state)
+    await serve(lambda _: call("counter"), fill, write_named, read_named, state)
 
 
 async def run_node(setup: Setup) -> None:
