@@ -115,9 +115,10 @@ GENERATE_dashboard := $(MODULE) scripts.generate.dashboard
 GENERATE_golden := $(MODULE) pytest tests/core/golden --rewrite-golden
 GENERATE_screenshots := $(MODULE) scripts.generate.screenshots
 GENERATE_release_data := $(MODULE) scripts.generate.release_data
+GENERATE_calls := $(MODULE) tests.objects.costs.counting --write
 
-generate: $(DEV) ## write the generated files: WHAT=protos, stub and dashboard by default; golden, screenshots and release_data on request
-	$(foreach what,$(call choose,WHAT,protos stub dashboard,protos stub dashboard golden screenshots release_data),$(GENERATE_$(what)) &&) true
+generate: $(DEV) ## write the generated files: WHAT=protos, stub and dashboard by default; golden, screenshots, release_data and calls on request
+	$(foreach what,$(call choose,WHAT,protos stub dashboard,protos stub dashboard golden screenshots release_data calls),$(GENERATE_$(what)) &&) true
 
 release-check: ## build the package, install it in an empty environment, and run a program of the README
 	@PYTHON="$(PYTHON)" scripts/release_check.sh
