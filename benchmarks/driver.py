@@ -198,7 +198,8 @@ class Cluster:
         if by_role:
             leader, follower, client = CPU_BY_ROLE
             values[leader] = used[self.leader]
-            values[follower] = fmean(used[n] for n in self.nodes.values() if n is not self.leader)
+            if followers := [node for node in self.nodes.values() if node is not self.leader]:
+                values[follower] = fmean(used[node] for node in followers)
             if source not in self.nodes.values():
                 values[client] = used[source]
         return values

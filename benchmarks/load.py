@@ -34,6 +34,7 @@ async def run_round(
     in_flight: int,
     seconds: float,
     *,
+    items: int = 1,
     clock: Callable[[], float] = perf_counter,
 ) -> Round:
     """Call `request(data)` repeatedly in `in_flight` tasks, at least once in each.
@@ -45,6 +46,8 @@ async def run_round(
     The time for the rate ends with the last of these calls. Otherwise the rate of a short round
     would be too low for a system that completes its calls in batches. A pause at the end still
     counts, because at most the median latency is subtracted.
+
+    The rate and `acknowledged` count each call as `items` entries or records.
     """
     latencies: list[float] = []
     late: list[tuple[float, float]] = []
@@ -65,7 +68,10 @@ async def run_round(
     async with asyncio.TaskGroup() as group:
         for _ in range(in_flight):
             group.create_task(repeat())
-    return _summarize(latencies, late, seconds)
+    result = _summarize(latencies, late, seconds)
+    result["per_second"] *= items
+    result["acknowledged"] *= items
+    return result
 
 
 def run_round_in_threads(request: Callable[[], object], threads: int, seconds: float) -> Round:

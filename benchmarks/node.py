@@ -84,10 +84,8 @@ class Commands:
 
     async def write_batches(self, in_flight: int, seconds: float) -> Round:
         """Measure `propose_many`. The rate counts entries, and the latency is that of a call."""
-        result = await run_round(self._raft.propose_many, [PAYLOAD] * BATCH, in_flight, seconds)
-        result["per_second"] *= BATCH
-        result["acknowledged"] *= BATCH
-        return result
+        entries = [PAYLOAD] * BATCH
+        return await run_round(self._raft.propose_many, entries, in_flight, seconds, items=BATCH)
 
     async def write_while_computing(self, in_flight: int, seconds: float, interval: float) -> Round:
         """Write while another thread runs Python code. `interval` is the switch interval."""

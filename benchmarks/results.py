@@ -13,6 +13,8 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
+from benchmarks.machine import BUILD, interpreter_build
+
 _PACKAGES = ("raftify-py", "grpcio", "lmdb", "rocksdict", "uvloop")
 
 
@@ -62,16 +64,19 @@ class Results:
     """The tables of one run by title, with its settings and notes."""
 
     def __init__(self, **settings: object) -> None:
-        self.settings = {
+        self.settings: dict[str, Any] = {
             **settings,
             "cores": os.cpu_count(),
             "system": f"{platform.system()} {platform.machine()}",
             "python": platform.python_version(),
+            BUILD: interpreter_build(),
             **{name: _version(name) for name in _PACKAGES},
         }
         self.tables: dict[str, Table] = {}
         self.notes: list[str] = []
         self.failures: list[str] = []
+        #: The reasons against publishing the figures.
+        self.objections: list[str] = []
 
     def table(self, title: str, note: str = "", *, plotted: bool = True) -> Table:
         """Return the table with this title. The first call creates it."""
@@ -91,6 +96,7 @@ class Results:
         parts = [f"### {title}\n\n{t.as_markdown()}" for title, t in self.tables.items() if t.rows]
         parts += ["### Method", *self.notes, f"Medians of all rounds; {self._settings_text()}."]
         parts += [f"**Invalid measurement:** {failure}" for failure in self.failures]
+        parts += [f"**Do not publish:** {objection}." for objection in self.objections]
         return "\n\n".join(parts) + "\n"
 
     def save(self, stem: Path) -> list[Path]:
@@ -130,7 +136,7 @@ def _plot(tables: Mapping[str, Table], caption: str, path: Path) -> None:
         for number, column in enumerate(table.columns):
             area = (0.28 + number * width, top / height, 0.95 * width, len(table.rows) / height)
             _plot_column(figure.add_axes(area), table, column)
-    figure.text(0.01, 0.5 / height, caption, size=8)
+    figure.text(0.01, 0.5 / height, caption, size=8, wrap=True)
     figure.savefig(path, dpi=100)
 
 

@@ -10,10 +10,15 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from pathlib import Path
 
 from benchmarks.driver import Cluster, InvalidRun, Program
+from benchmarks.machine import objections, observe_machine
 from benchmarks.results import Results
 from examples.support.children import TOP, ChildFailed
 from raftify.raft.config.secret import generate_secret
 
+#: The exit code after Ctrl-C. No results are saved then.
+INTERRUPTED = 130
+#: Seconds for each measurement of the machine's speed. A run with very short rounds uses less.
+_SPEED_SECONDS = 3
 _METHOD = (
     "All processes run on one machine and use the loopback interface. Unless noted otherwise, a "
     "cluster has three members, entries have 100 bytes, and a write returns when a majority has "
@@ -86,11 +91,16 @@ class Run:
     def main(self, measure: Callable[[Run], Coroutine[None, None, None]]) -> int:
         """Run `measure`, print and save the results, and return the exit code."""
         self.directory.mkdir(parents=True, exist_ok=True)
+        settings = self.results.settings
         try:
-            asyncio.run(measure(self))
+            with observe_machine(settings, min(_SPEED_SECONDS, 8 * self.seconds)):
+                asyncio.run(measure(self))
         except KeyboardInterrupt:
             print("stopped by Ctrl-C; all node processes have exited")
-            return 130
+            return INTERRUPTED
+        if self.arguments.quick:
+            self.results.objections.append("a run with --quick only tests the program")
+        self.results.objections += objections(settings)
         if self.results.tables:
             print(f"\n{self.results.as_markdown()}")
             for path in self.results.save(self.directory / self.arguments.name):

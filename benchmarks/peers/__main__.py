@@ -1,6 +1,10 @@
 """Compare raftify with other systems. All have their default settings.
 
 The parts `reads`, `calls`, `threads` and `locks` compare Python clients of raftify and of etcd.
+`records` compares the import and the pages of pydantic records on one member with SQLite. In these
+parts, raftify has a secret, and runs as the manual recommends for production: with child processes.
+A second cluster runs the class on threads, which is the default of `Node`.
+
 The parts `fast` and `slow` compare writes of 100 bytes in the leader's process, on the real disk
 and with 1 ms added to each flush. The clusters of a comparison run at the same time, and get the
 load in short alternating rounds, because the speed of a machine changes within seconds.
@@ -9,7 +13,9 @@ load in short alternating rounds, because the speed of a machine changes within 
 from __future__ import annotations
 
 import asyncio
+import shutil
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field, replace
@@ -23,24 +29,31 @@ from benchmarks.peers import report
 from benchmarks.peers.disk import flush_ms, slow_disk
 from benchmarks.process import UNTUNED
 from benchmarks.results import Table
-from benchmarks.run import Run, create_parser
+from benchmarks.run import INTERRUPTED, Run, create_parser
 from benchmarks.systems.catalog import ETCD, SYSTEMS, System, Unavailable, from_checkout, prepare
 from examples.support.children import TOP
 from raftify.raft.config.secret import generate_secret
 
 _CLIENTS = (sys.executable, "-m", "benchmarks.peers.clients")
+_RECORDS = (sys.executable, "-m", "benchmarks.peers.records")
 _COORDINATION = (sys.executable, "-m", "benchmarks.coordination_node")
 _DELAY_MICROSECONDS = 1000
 
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """One table of the results. `client` is a key of `Contender.clients`, or "" for the leader."""
+    """One table of the results.
+
+    Attributes:
+        client: a key of `Contender.clients`. Without that client, the leader sends the requests.
+        length: a factor for the seconds of a round, because a round needs many requests.
+    """
 
     title: str
     client: str
     command: str
     in_flight: int
+    length: float = 1
 
 
 @dataclass(frozen=True, slots=True)
@@ -50,6 +63,7 @@ class Contender:
     program: Program
     clients: Mapping[str, Sequence[str]] = field(default_factory=dict)
     max_in_flight: int = IN_FLIGHT[-1]
+    members: int = 3
 
 
 USER_LOADS = {
@@ -61,6 +75,11 @@ USER_LOADS = {
     ],
     "locks": [Load(report.LOCK, "async", "lock", 1)],
 }
+#: The import comes first, because the pages need its records.
+RECORD_LOADS = [
+    Load(report.IMPORT, "async", "write", 4, length=3),
+    Load(report.PAGES_OF_RECORDS, "async", "read_pages", 1),
+]
 DISKS = {"fast": report.FAST, "slow": report.SLOW}
 
 
@@ -71,10 +90,10 @@ async def compare(run: Run, contenders: Mapping[str, Contender], loads: Sequence
         running = []
         for name, contender in contenders.items():
             cluster = await stack.enter_async_context(
-                Service.open(contender.program, run.directory)
+                Service.open(contender.program, run.directory, contender.members)
             )
-            sources = {"": cluster.leader}
-            for kind in {load.client for load in loads} - {""}:
+            sources = {load.client: cluster.leader for load in loads}
+            for kind in sources.keys() & contender.clients.keys():
                 command = contender.clients[kind]
                 sources[kind] = await cluster.spawn(kind, cluster.leader_index, "", *command)
             if any(load.command == "read" for load in loads):
@@ -90,8 +109,8 @@ async def compare(run: Run, contenders: Mapping[str, Contender], loads: Sequence
                 for name, cluster, sources in running[first:] + running[:first]:
                     if load.in_flight <= contenders[name].max_in_flight:
                         values = await cluster.measure(
-                            sources[load.client], load.command, load.in_flight, run.seconds,
-                            by_role=True,
+                            sources[load.client], load.command, load.in_flight,
+                            load.length * run.seconds, by_role=True,
                         )  # fmt: skip
                         tables[load.title].add(name, values)
                         rates.append(f"{name} {values[RATE]:,.0f}")
@@ -99,21 +118,28 @@ async def compare(run: Run, contenders: Mapping[str, Contender], loads: Sequence
     run.results.tables |= tables  # only now, because a failed check makes them invalid
 
 
+def with_secret(command: Sequence[str]) -> tuple[str, ...]:
+    return ("env", f"RAFTIFY_SECRET={generate_secret()}", *command)
+
+
+def class_contenders(module: Sequence[str], members: int) -> dict[str, Contender]:
+    """Return the class of `module` with child processes and with threads."""
+    contenders = {}
+    for name, options in ((report.PRODUCTION, {"subprocess": 1}), (report.DEFAULT, {})):
+        command = with_secret(module)
+        program = Program((*command, "node"), UNTUNED | options)
+        clients = {"async": (*command, "client"), "threads": (*command, "threads")}
+        contenders[name] = Contender(program, clients, members=members)
+    return contenders
+
+
 def user_contenders(etcd: System, *, locks: bool) -> dict[str, Contender]:
     """Return etcd, and the coordination service if `locks` is set, else a `State` class."""
-    contenders = {}
-    for name, secret in ((report.SECRET, generate_secret()), (report.PLAIN, "")):
-        env = ("env", f"RAFTIFY_SECRET={secret}")
-        if locks:
-            program = Program((*env, *_COORDINATION), UNTUNED, ports_per_node=2)
-            clients = {"async": program.command}
-        else:
-            program = Program((*env, *_CLIENTS, "node"), UNTUNED)
-            clients = {
-                "async": (*env, *_CLIENTS, "client"),
-                "threads": (*env, *_CLIENTS, "threads"),
-            }
-        contenders[name] = Contender(program, clients)
+    if locks:
+        program = Program(with_secret(_COORDINATION), UNTUNED, ports_per_node=2)
+        contenders = {report.PRODUCTION: Contender(program, {"async": program.command})}
+    else:
+        contenders = class_contenders(_CLIENTS, members=3)
     clients = {"async": (*_CLIENTS, "etcd-client"), "threads": (*_CLIENTS, "etcd-threads")}
     return contenders | {report.ETCD: Contender(etcd.program, clients)}
 
@@ -146,11 +172,26 @@ async def measure_clients(run: Run) -> None:
                     await compare(run, user_contenders(etcd, locks=locks), loads)
 
 
+async def measure_records(run: Run) -> None:
+    system = System(
+        report.SQLITE,
+        "In the process of the load, with a write-ahead log and one synced transaction for each "
+        "batch. It stores the JSON of pydantic. raftify has one member in this comparison.",
+        Program((*_RECORDS, "sqlite"), UNTUNED),
+        package="pydantic",
+    )
+    for sqlite in available(run, [system]):
+        contenders = class_contenders(_RECORDS, members=1)
+        contenders[sqlite.title] = Contender(sqlite.program, members=1)
+        with run.part("records"):
+            await compare(run, contenders, RECORD_LOADS)
+
+
 async def measure_local(run: Run, disk: str, systems: Sequence[System]) -> None:
-    prefix = []
+    prefix: list[str] = []
     if disk == report.SLOW:
         prefix = slow_disk(run.arguments.build_dir.resolve(), _DELAY_MICROSECONDS)
-    run.results.settings[report.flush_time(disk)] = round(flush_ms(run.directory, prefix), 2)
+        run.results.settings[report.flush_time(disk)] = round(flush_ms(run.directory, prefix), 2)
     contenders = {
         system.title: Contender(
             replace(system.program, command=[*prefix, *system.program.command]),
@@ -163,7 +204,10 @@ async def measure_local(run: Run, disk: str, systems: Sequence[System]) -> None:
 
 
 async def measure(run: Run) -> None:
+    run.results.settings[report.flush_time(report.FAST)] = round(flush_ms(run.directory, []), 2)
     await measure_clients(run)
+    if "records" in run.arguments.only:
+        await measure_records(run)
     if disks := [disk for part, disk in DISKS.items() if part in run.arguments.only]:
         systems = [SYSTEMS[name] for name in run.arguments.systems]
         systems += [from_checkout(run.arguments.checkout)] if run.arguments.checkout else []
@@ -182,7 +226,7 @@ async def measure(run: Run) -> None:
 
 
 def main() -> int:
-    parser = create_parser("peers", __doc__, [*USER_LOADS, *DISKS], seconds=0.4, storage=False)
+    parser = create_parser("peers", __doc__, report.PARTS, seconds=0.4, storage=False)
     parser.set_defaults(rounds=11)
     add = parser.add_argument
     add(
@@ -198,14 +242,24 @@ def main() -> int:
         "--build-dir", type=Path, default=TOP / "build" / "peers", metavar="DIR",
         help="for the built programs; delete one to build it again (default: build/peers)",
     )  # fmt: skip
-    add("--publish", action="store_true", help="write the results to the README and the manual")
+    add(
+        "--publish",
+        action="store_true",
+        help="write the measured parts to the README and the manual",
+    )
     run = Run(parser)
     checkout = run.arguments.checkout
     if checkout and not (checkout / "raftify" / "__init__.py").exists():
         parser.error(f"--checkout: {checkout} does not contain the package raftify")
     code = run.main(measure)
-    if run.arguments.publish and code == 0:
-        report.publish_files(run.directory / "peers.json")
+    if code != INTERRUPTED and run.results.tables:
+        # The next run replaces peers.json.
+        copy = run.directory / time.strftime("peers-%Y%m%d-%H%M%S.json")
+        shutil.copy(run.directory / "peers.json", copy)
+        if run.arguments.publish:
+            report.publish_files(copy)
+        elif not run.results.objections:
+            print(f"to publish this run: python -m benchmarks.peers.report {copy}")
     return code
 
 

@@ -1,8 +1,11 @@
 """Turn the results of the comparison into the tables and the plot of the README and the manual.
 
-`python -m benchmarks.peers.report FILE...` publishes the JSON files of one or more runs, which must
-cover all parts together. It stores their medians in published.json, and replaces the marked blocks
-of the pages. Without a file, it uses the stored medians. A test checks that the pages agree.
+`python -m benchmarks.peers.report FILE...` publishes the JSON files of finished runs. It stores
+their medians in published.json, and replaces the marked blocks of the pages. Without a file, it
+uses the stored medians. A test checks that the pages agree.
+
+A run replaces only the parts that it has measured. Each part keeps the settings of its run, so the
+pages say how each figure was measured. A run with an objection of `benchmarks.machine` is refused.
 """
 
 from __future__ import annotations
@@ -11,6 +14,7 @@ import json
 import re
 import statistics
 import sys
+import textwrap
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -19,6 +23,7 @@ from typing import Any, Self
 
 from benchmarks.driver import CPU_BY_ROLE, P50, P99, RATE
 from benchmarks.load import IN_FLIGHT
+from benchmarks.machine import BUILD, HIGHEST_SPEED, SPEED_AFTER, SPEED_BEFORE, STEAL
 from benchmarks.results import Table, format_number
 from examples.support.children import TOP
 
@@ -27,13 +32,18 @@ PAGES = (TOP / "README.md", TOP / "docs/operations/performance.md")
 PLOT = TOP / "docs/images/latency.svg"
 _BLOCK = re.compile(r"(<!-- benchmark: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 
-SECRET, PLAIN, ETCD = "raftify with a secret", "raftify without a secret", "etcd from Python"
+PRODUCTION = "raftify, production setup"
+DEFAULT = "raftify, default `Node`"
+ETCD = "etcd from Python"
+SQLITE = "SQLite"
 OURS, HASHICORP = "raftify", "hashicorp/raft"
 FAST, SLOW = "fast disk", "1 ms added to each flush"
 READ_1, READ_64 = "`Client.read`, 1 in flight", "`Client.read`, 64 in flight"
 CALL_1, CALL_64 = "`Client.call`, 1 in flight", "`Client.call`, 64 in flight"
 THREADS_1, THREADS_16 = "`blocking.Client.call`, 1 thread", "`blocking.Client.call`, 16 threads"
 LOCK = "lock and unlock"
+IMPORT = "import, in batches of 500"
+PAGES_OF_RECORDS = "read, in pages of 1,000"
 _USER_LOADS = (READ_1, READ_64, CALL_1, CALL_64, THREADS_1, THREADS_16, LOCK)
 
 
@@ -47,16 +57,36 @@ def flush_time(disk: str) -> str:
     return f"ms per flush ({disk})"
 
 
-#: The minimum rate of raftify relative to etcd, and relative to hashicorp/raft.
-_USER_TARGETS = {READ_64: 2, CALL_64: 2.4, THREADS_16: 1, CALL_1: 0.45, LOCK: 0.45}
+#: The loads of each part.
+PARTS = {
+    "reads": (READ_1, READ_64),
+    "calls": (CALL_1, CALL_64),
+    "threads": (THREADS_1, THREADS_16),
+    "locks": (LOCK,),
+    "records": (IMPORT, PAGES_OF_RECORDS),
+    "fast": tuple(local_write(FAST, in_flight) for in_flight in IN_FLIGHT),
+    "slow": tuple(local_write(SLOW, in_flight) for in_flight in IN_FLIGHT),
+}
+#: A load, a setup of raftify, another system, and the minimum ratio of their rates.
+_USER_TARGETS = (
+    (READ_1, DEFAULT, ETCD, 0.36),
+    (READ_64, DEFAULT, ETCD, 2),
+    (CALL_1, DEFAULT, ETCD, 0.4),
+    (CALL_64, DEFAULT, ETCD, 2.2),
+    (THREADS_16, DEFAULT, ETCD, 1),
+    (LOCK, PRODUCTION, ETCD, 0.45),
+    (IMPORT, PRODUCTION, SQLITE, 0.25),
+    (PAGES_OF_RECORDS, PRODUCTION, SQLITE, 0.25),
+)
+#: The minimum rate of raftify relative to hashicorp/raft.
 _LOCAL_TARGETS = {SLOW: {1: 0.9, 64: 1.5}, FAST: {1: 0.35, 64: 0.8, 256: 0.95, 1024: 1.3}}
 
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """The settings of a run, and its medians by load, system and quantity."""
+    """The settings of the run of each part, and the medians by load, system and quantity."""
 
-    settings: dict[str, Any]
+    settings: dict[str, dict[str, Any]]
     medians: dict[str, dict[str, dict[str, float]]]
 
     @classmethod
@@ -69,15 +99,28 @@ class Report:
             for load, table in tables.items()
             if RATE in table.columns
         }
-        return cls(settings, medians)
+        parts = [part for part, loads in PARTS.items() if loads[0] in medians]
+        return cls(dict.fromkeys(parts, settings), medians)
 
     @classmethod
     def published(cls) -> Self:
         return cls(**json.loads(PUBLISHED.read_text(encoding="utf-8")))
 
+    def update(self, newer: Report) -> list[str]:
+        """Take the parts of `newer`. Return the reasons against publishing the result."""
+        lacking = {
+            system
+            for load, systems in newer.medians.items()
+            for system in self.medians.get(load, {})
+            if system not in systems
+        }
+        self.settings.update(newer.settings)
+        self.medians.update(newer.medians)
+        return [f"the run lacks {system}, which the pages show" for system in sorted(lacking)]
+
     def ratios(self) -> Iterable[tuple[str, float, float]]:
         """Yield the name, the ratio of the medians and the target of each measured comparison."""
-        rows = [(load, PLAIN, ETCD, target) for load, target in _USER_TARGETS.items()]
+        rows: list[tuple[str, str, str, float]] = [*_USER_TARGETS]
         for disk, targets in _LOCAL_TARGETS.items():
             rows += [(local_write(disk, n), OURS, HASHICORP, t) for n, t in targets.items()]
         for load, ours, other, target in rows:
@@ -86,41 +129,46 @@ class Report:
                 yield f"{load}, relative to {other}", ratio, target
 
     def blocks(self) -> dict[str, str]:
-        """Return the generated texts by name. Raise KeyError if the run was not complete."""
-        settings = self.settings
-        method = (
-            f"Medians of {settings['rounds']} alternating rounds of {settings['seconds']} s, with "
-            f"CPython {settings['python']} on {settings['system']}. All processes share "
-            f"{settings['cores']} cores and one disk. A flush takes "
-            f"{settings[flush_time(FAST)]:.2f} ms, and "
-            f"{settings[flush_time(SLOW)]:.2f} ms with the delay."
-        )
+        """Return the generated texts by name."""
+        rates = self._table("Per second", _USER_LOADS, RATE)
+        records = self._table("Pydantic records per second", PARTS["records"], RATE)
         return {
-            "method": method,
-            "summary": self._user_table("Per second", (SECRET, ETCD), RATE),
-            "rates": self._user_table("Per second", (SECRET, PLAIN, ETCD), RATE),
-            "latency": self._user_table("p50 / p99, ms", (SECRET, PLAIN, ETCD), P50, P99),
-            "cpu": self._user_table(
-                "Leader / each follower / client, µs", (SECRET, PLAIN, ETCD), *CPU_BY_ROLE
-            ),
+            "method": self._method(),
+            "summary": f"{rates}\n\n{records}".strip(),
+            "rates": rates,
+            "latency": self._table("p50 / p99, ms", _USER_LOADS, P50, P99),
+            "cpu": self._table("Leader / each follower / client, µs", _USER_LOADS, *CPU_BY_ROLE),
+            "records": records,
             "fast disk": self._local_table(FAST),
             "slow disk": self._local_table(SLOW),
         }
 
+    def _method(self) -> str:
+        """Return a list with one item for each run."""
+        runs: dict[str, list[str]] = {}
+        for part in PARTS:
+            if part in self.settings:
+                runs.setdefault(_describe(self.settings[part]), []).append(f"`{part}`")
+        items = [f"- {', '.join(parts)}: {text}" for text, parts in runs.items()]
+        return "\n".join(textwrap.fill(item, 100, subsequent_indent="  ") for item in items)
+
     def _cell(self, load: str, system: str, *names: str) -> str:
+        if system not in self.medians[load]:
+            return ""
         return " / ".join(format_number(self.medians[load][system][name]) for name in names)
 
-    def _user_table(self, corner: str, systems: tuple[str, ...], *names: str) -> str:
-        rows = [[load, *(self._cell(load, s, *names) for s in systems)] for load in _USER_LOADS]
-        return _markdown([corner, *systems], rows)
+    def _table(self, corner: str, loads: Iterable[str], *names: str) -> str:
+        """Return a table with a row for each measured load, or "" if there is none."""
+        loads = [load for load in loads if load in self.medians]
+        measured = {system for load in loads for system in self.medians[load]}
+        systems = sorted(measured, key=[PRODUCTION, DEFAULT, ETCD, SQLITE].index)
+        rows = [[load, *(self._cell(load, s, *names) for s in systems)] for load in loads]
+        return _markdown([corner, *systems], rows) if rows else ""
 
     def _local_table(self, disk: str) -> str:
         loads = [local_write(disk, in_flight) for in_flight in IN_FLIGHT]
         rows = [
-            [
-                system,
-                *(self._cell(w, system, RATE) if system in self.medians[w] else "" for w in loads),
-            ]
+            [system, *(self._cell(load, system, RATE) for load in loads)]
             for system in self.medians[loads[0]]
         ]
         return _markdown([f"Per second, {disk}", *(f"{n:,} in flight" for n in IN_FLIGHT)], rows)
@@ -160,7 +208,7 @@ class Report:
             figure.savefig(path, metadata={"Date": None})
 
     def publish(self) -> None:
-        """Write the pages, the plot and the medians. Raise KeyError if the run was not complete."""
+        """Write the pages, the plot and the medians."""
         texts = {page: self.fill(page.read_text(encoding="utf-8")) for page in PAGES}
         texts[PUBLISHED] = json.dumps(asdict(self), indent=1, ensure_ascii=False) + "\n"
         self.plot(PLOT)
@@ -169,27 +217,42 @@ class Report:
         print("wrote", *texts, PLOT, sep="\n  ")
 
 
+def _describe(settings: Mapping[str, Any]) -> str:
+    """Return the sentences about one run."""
+    text = (
+        f"medians of {settings['rounds']} alternating rounds of {settings['seconds']} s, with "
+        f"CPython {settings['python']} ({settings[BUILD]}) on {settings['system']}. All processes "
+        f"share {settings['cores']} cores and one disk. A flush takes "
+        f"{settings[flush_time(FAST)]:.2f} ms"
+    )
+    if flush_time(SLOW) in settings:
+        text += f", and {settings[flush_time(SLOW)]:.2f} ms with the delay"
+    if SPEED_BEFORE in settings:
+        text += (
+            f". The speed was {settings[SPEED_BEFORE]} before, {settings[SPEED_AFTER]} after, and "
+            f"at most {settings[HIGHEST_SPEED]}"
+        )
+    if STEAL in settings:
+        text += f". The steal time was {settings[STEAL]} %"
+    return text + "."
+
+
 def _markdown(header: list[str], rows: list[list[str]]) -> str:
     lines = [header, ["---", *["---:"] * (len(header) - 1)], *rows]
     return "\n".join(f"| {' | '.join(line)} |" for line in lines)
 
 
 def publish_files(*paths: Path) -> None:
-    """Publish the JSON files of runs. For each load, the last file that has it is used."""
-    settings: dict[str, Any] = {}
-    tables: dict[str, Table] = {}
+    """Publish the JSON files of runs. For each part, the last file that has it is used."""
+    report = Report.published()
     for path in paths:
         results = json.loads(path.read_text(encoding="utf-8"))
-        settings |= results["settings"]
-        tables |= {title: Table(**table) for title, table in results["tables"].items()}
-    try:
-        Report.of(settings, tables).publish()
-    except KeyError as error:
-        sys.exit(f"nothing was published, because there is no result for {error}")
+        tables = {title: Table(**table) for title, table in results["tables"].items()}
+        objections = results["objections"] + report.update(Report.of(results["settings"], tables))
+        if objections:
+            sys.exit("\n- ".join([f"nothing was published, because of {path}:", *objections]))
+    report.publish()
 
 
 if __name__ == "__main__":
-    if sys.argv[1:]:
-        publish_files(*map(Path, sys.argv[1:]))
-    else:
-        Report.published().publish()
+    publish_files(*map(Path, sys.argv[1:]))

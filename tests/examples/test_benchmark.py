@@ -47,10 +47,10 @@ def test_a_table_shows_the_median_of_each_cell() -> None:
 def test_targets_are_ratios_of_the_measured_medians() -> None:
     results, slow = Results(), report.local_write(report.SLOW, 1)
     for load, system, rates in (
-        (report.READ_64, report.PLAIN, (10, 65, 90)),
-        (report.READ_64, report.SECRET, (1,)),
+        (report.READ_64, report.DEFAULT, (10, 65, 90)),
+        (report.READ_64, report.PRODUCTION, (1,)),
         (report.READ_64, report.ETCD, (100,)),
-        (report.LOCK, report.PLAIN, (100,)),
+        (report.LOCK, report.PRODUCTION, (100,)),
         (slow, report.OURS, (95,)),
         (slow, report.HASHICORP, (100,)),
     ):
@@ -71,14 +71,8 @@ def test_the_pages_show_the_published_results(page: Path) -> None:
     """`python -m benchmarks.peers.report` writes them again."""
     text, published = page.read_text(encoding="utf-8"), report.Report.published()
     assert published.fill(text) == text
-    published.medians[report.LOCK][report.SECRET][RATE] += 1
+    published.medians[report.LOCK][report.PRODUCTION][RATE] += 1
     assert published.fill(text) != text
-
-
-def test_an_incomplete_run_is_not_published(tmp_path: Path) -> None:
-    results = Results(**report.Report.published().settings)
-    with pytest.raises(SystemExit, match=r"no result for .*Client\.read"):
-        report.publish_files(results.save(tmp_path / "peers")[0])
 
 
 _FLUSHES = """
@@ -237,7 +231,7 @@ async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
 async def test_a_million_records_need_little_memory_and_pause_no_write(tmp_path: Path) -> None:
     """The limits allow for a loaded machine. With the state in memory, it took 875 MiB and 9 s."""
     arguments = ("--only", "records", "--records", "1000000", "--results", str(tmp_path))
-    async with program("-m", "benchmarks.records", *arguments) as bench:
+    async with program("-m", "benchmarks.records", "--seconds", "0.01", *arguments) as bench:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
     table, _ = json.loads((tmp_path / "records.json").read_text())["tables"].values()

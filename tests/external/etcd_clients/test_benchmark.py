@@ -25,4 +25,12 @@ async def test_the_python_clients_are_compared_with_etcd(tmp_path: Path) -> None
     async with program(*arguments) as bench:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
-    assert (tmp_path / "peers.md").read_text().count("relative to etcd from Python") == 5
+    assert (tmp_path / "peers.md").read_text().count("relative to etcd from Python") == 6
+
+
+async def test_records_are_compared_with_sqlite(tmp_path: Path) -> None:
+    options = ("--quick", "--only", "records", "--results", str(tmp_path))
+    async with program("-m", "benchmarks.peers", *options) as bench:
+        output, _ = await bench.communicate()
+    assert bench.returncode == 0, output.decode()
+    assert (tmp_path / "peers.md").read_text().count("relative to SQLite") == 2
