@@ -48,6 +48,8 @@ from raftify.objects.values.shape import Field
 _RECENT_RECORDS: Final = 8
 #: A read frees the records that its code no longer holds after it has loaded this number of bytes.
 _KEPT_BYTES: Final = 16 << 10
+#: The same if its code has held all records at the last attempt. It probably collects a result.
+_COLLECTED_BYTES: Final = 1 << 20
 #: An estimate of the memory for the objects of a record, in addition to its stored bytes.
 _OBJECT_BYTES: Final = 512
 
@@ -159,13 +161,16 @@ class LoadedRecords:
     def _free(self) -> None:
         """Compare and forget the records that the code does not hold, except for recent ones."""
         records = self._records
-        for key in [*records][:-_RECENT_RECORDS]:
+        older = [*records][:-_RECENT_RECORDS]
+        count = len(records)
+        for key in older:
             field = records[key][2]
             if not field.codec.parts.is_held(records[key]):
                 self._compare(key)
                 del records[key]
+        self._room = _COLLECTED_BYTES if older and len(records) == count else _KEPT_BYTES
         # The room grows with the kept records, so that the time of all calls is linear.
-        self._room = _KEPT_BYTES + len(records) * _OBJECT_BYTES
+        self._room += len(records) * _OBJECT_BYTES
 
 
 def describe_shared(records: Iterable[Record]) -> str:

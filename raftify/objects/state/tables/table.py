@@ -417,16 +417,21 @@ class Table(MutableMapping[K, V]):
 
     def _load(self, packed: bytes, data: bytes) -> V:
         """Decode a record. Keep the object if the code could change it in place."""
+        scope = self._scope
         codec = self._field.codec
-        if self._scope.loaded is not None and not codec.is_immutable:
-            return self._scope.loaded.load(self._field, packed, data)  # type: ignore[no-any-return]
-        value: Any = codec.decode(data)
-        if not codec.is_immutable:
-            self._scope.touch(len(data))
-            self._values[packed], self._old[packed] = value, data
-            if self._scope.savepoints is not None:
-                self._scope.savepoints.save_decoded(value)
-        return value  # type: ignore[no-any-return]  # the codec has the type of the values
+        value: V
+        if codec.is_immutable:
+            value = codec.decode(data)
+        elif scope.loaded is not None:
+            value = scope.loaded.load(self._field, packed, data)
+        else:
+            value = codec.decode(data)
+            scope.touch(len(data))
+            self._values[packed] = value
+            self._old[packed] = data
+            if scope.savepoints is not None:
+                scope.savepoints.save_decoded(value)
+        return value
 
     def _use(self, packed: bytes) -> V:
         """Return the value of a key in `_values`, which an inner command can now change."""
