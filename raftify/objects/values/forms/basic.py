@@ -353,7 +353,7 @@ class ExtensionForm(Form):
         if type(plain) is not Ext or plain.code != self._code:
             raise self.unreadable(plain)
         try:
-            value = self._unpack(plain.data)  # type: ignore[arg-type] # msgspec gives bytes
+            value = self._unpack(bytes(plain.data))
         except (ValueError, ArithmeticError, LookupError, OSError, struct.error) as error:
             raise Mismatch(f"invalid {self.label}: {error!s:.200}") from None
         if self._is_budgeted and (budget := BUDGET.get()):
