@@ -17,6 +17,7 @@ import time
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate
+from operator import lt
 from typing import Annotated, BinaryIO, Final
 
 from msgspec import DecodeError, Meta, msgpack
@@ -27,7 +28,6 @@ from raftify.objects.store.records import (
     MAX_KEY_BYTES,
     RecordBatch,
     StoreReader,
-    is_ascending,
 )
 
 _FORMAT_NAME: Final = b"raftify records "
@@ -105,7 +105,7 @@ def read_records(file: BinaryIO) -> Iterator[RecordBatch]:
         except DecodeError as error:
             raise StorageCorrupted(f"the snapshot of the records is damaged: {error}") from None
         keys = [key for key, _ in block]
-        if not is_ascending([last, *keys]):
+        if not all(map(lt, [last, *keys], keys)):
             raise StorageCorrupted("the records in the snapshot are not in key order")
         if keys:
             if keys[0] < FIRST_KEY:

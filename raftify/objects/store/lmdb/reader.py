@@ -6,8 +6,8 @@ lookup of "b" finds nothing, and a command would create the record again. So a s
 the two records beside its position, and their order. A scan verifies the order of its keys. Only
 `all_records` reads the whole file, so it can also verify the sum of all checksums (`file.py`).
 
-A scan takes a batch of records from LMDB, and then verifies the whole batch. The checks then run in
-C, and only the limits of the batch need a loop in Python (decision 57).
+A scan takes a batch of records from LMDB, and then verifies their checksums in one step (decision
+57).
 
 Invariants:
 
@@ -34,7 +34,7 @@ from raftify.objects.store.lmdb.checksums import (
     sum_of_checksums,
 )
 from raftify.objects.store.lmdb.ranges import FileRange, PendingRanges
-from raftify.objects.store.records import CLOSED, END, FIRST_KEY, RecordBatch, is_ascending
+from raftify.objects.store.records import CLOSED, END, FIRST_KEY, RecordBatch
 
 OUT_OF_ORDER: Final = "its keys are not in order"
 #: A scan reads records in batches. The first batch is small, because many callers need only one
@@ -107,55 +107,60 @@ class LmdbReader:
     def scan(
         self, low: bytes, high: bytes, /, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        for keys, stored in self._read_parts(self._parts(low, high), _FIRST_BATCH, reverse=reverse):
-            for record in zip(keys, remove_checksums(stored), strict=True):
+        low = max(low, FIRST_KEY)
+        if self._pending is None:
+            return self._scan_file(low, high, reverse=reverse)
+        return self._scan_parts(self._pending.parts(low, high), reverse=reverse)
+
+    def _scan_parts(
+        self, parts: list[FileRange], *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Like `_scan_file`, for sorted ranges. The keys do not have the prefixes of the ranges."""
+        for part in reversed(parts) if reverse else parts:
+            low, high, _ = part.in_file()
+            items = self._scan_file(low, high, reverse=reverse)
+            if part.prefix:
+                items = ((key[len(part.prefix) :], value) for key, value in items)
+            yield from items
+
+    def _scan_file(
+        self, low: bytes, high: bytes, *, reverse: bool
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the records of a range of the file."""
+        count = _FIRST_BATCH
+        while True:
+            keys, stored, is_complete = self._read(low, high, count, reverse=reverse)
+            for position, key in enumerate(keys):
                 if self._open is None:
                     raise StorageError(CLOSED)
-                yield record
+                yield key, stored[position][:-4]
+            if is_complete:
+                return
+            low, high = (low, keys[-1]) if reverse else (keys[-1] + b"\0", high)
+            count = min(4 * count, _MAX_BATCH)
 
     def all_records(self) -> Iterator[RecordBatch]:
         """Yield all records, and then verify their sum. It includes the dead records."""
+        pending = self._pending or PendingRanges()
         checksums = 0
-        for keys, stored in self._read_parts(self._parts(b"", END), _WHOLE_FILE_BATCH):
-            checksums += sum_of_checksums(stored)
-            yield RecordBatch(keys, remove_checksums(stored))
-        if self._pending is not None:
-            for _, stored in self._read_parts(self._pending.dead, _WHOLE_FILE_BATCH):
+        for part in pending.parts(FIRST_KEY, END):
+            for keys, stored in self._read_whole(part):
                 checksums += sum_of_checksums(stored)
+                own_keys = [key[len(part.prefix) :] for key in keys] if part.prefix else keys
+                yield RecordBatch(own_keys, remove_checksums(stored))
+        for part in pending.dead:
+            checksums += sum(sum_of_checksums(stored) for _, stored in self._read_whole(part))
         self._check_sum(checksums)
 
-    def _parts(self, low: bytes, high: bytes) -> list[FileRange]:
-        """Return the places of the file that have the records with `low <= key < high`."""
-        low = max(low, FIRST_KEY)
-        if self._pending is None:
-            return [FileRange(low, high)]
-        return self._pending.parts(low, high)
-
-    def _read_parts(
-        self, parts: list[FileRange], count: int, *, reverse: bool = False
-    ) -> Iterator[RecordBatch]:
-        """Yield the verified records of sorted ranges, with stored values and without prefixes.
-
-        Args:
-            count: the most records in the first batch.
-        """
-        for low, high, prefix in reversed(parts) if reverse else parts:
-            start = prefix + low
-            stop = prefix + high
-            is_complete = False
-            while not is_complete:
-                keys, stored, is_complete = self._read(start, stop, count, reverse=reverse)
-                if not keys:
-                    break
-                if reverse:
-                    stop = keys[-1]
-                else:
-                    start = keys[-1] + b"\0"
-                if prefix:
-                    keys = [key[len(prefix) :] for key in keys]
-                yield RecordBatch(keys, stored)
-                if count < _MAX_BATCH:
-                    count = min(4 * count, _MAX_BATCH)
+    def _read_whole(self, part: FileRange) -> Iterator[tuple[list[bytes], list[bytes]]]:
+        """Yield the keys in the file and the stored values of `part`, in large batches."""
+        low, high, _ = part.in_file()
+        while True:
+            keys, stored, is_complete = self._read(low, high, _WHOLE_FILE_BATCH, reverse=False)
+            yield keys, stored
+            if is_complete:
+                return
+            low = keys[-1] + b"\0"
 
     def _check_sum(self, checksums: int) -> None:
         """Report damage unless the checksums of all records have the sum in the summary.
@@ -172,50 +177,47 @@ class LmdbReader:
         self, low: bytes, high: bytes, count: int, *, reverse: bool
     ) -> tuple[list[bytes], list[bytes], bool]:
         """Return up to `count` keys and stored values of a range, and True if it has no others."""
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        size = 0
+        start = high if reverse else low
+        previous = high if reverse else b""
+        is_in_order = True
         with self._lock:
             if self._open is None:
                 raise StorageError(CLOSED)
             records, transaction = self._open
             try:
-                start = high if reverse else low
-                found = search(records, transaction.cursor(), start, reverse=reverse)
-                keys, stored, is_full = _take(found, low, high, count)
+                # No variable refers to the cursor, so that it is freed while the lock is held.
+                for key, stored in islice(
+                    search(records, transaction.cursor(), start, reverse=reverse), count
+                ):
+                    keys.append(key)
+                    values.append(stored)
+                    size += len(stored)
+                    if key >= previous if reverse else key <= previous:
+                        is_in_order = False
+                        break
+                    if size > _BATCH_BYTES or not low <= key < high:
+                        break
+                    previous = key
             except lmdb.Error as error:
                 raise records.translate(error, "read") from error
-        # The checks include the record after the range. Otherwise a damaged key could end the scan
-        # early without an error.
-        if (bad_key := first_bad_key(keys, stored)) is not None:
+        # This includes the record after the range. Otherwise a damaged key could end the scan early
+        # without an error.
+        if (bad_key := first_bad_key(keys, values)) is not None:
             raise bad_record(records, bad_key)
-        if not is_ascending(keys[::-1] if reverse else keys):
+        if not is_in_order:
             raise records.damaged(OUT_OF_ORDER)
         if keys and not low <= keys[-1] < high:
-            return keys[:-1], stored[:-1], True
-        return keys, stored, not is_full
+            return keys[:-1], values[:-1], True
+        return keys, values, size <= _BATCH_BYTES and len(keys) < count
 
     def close(self) -> None:
         with self._lock:
             opened, self._open = self._open, None
             if opened is not None:
                 opened[1].abort()
-
-
-def _take(
-    found: Iterator[tuple[bytes, bytes]], low: bytes, high: bytes, count: int
-) -> tuple[list[bytes], list[bytes], bool]:
-    """Return the next keys and stored values, and True if they have reached a limit of a batch.
-
-    They are not verified. If a key is outside of the range, it is the last one.
-    """
-    keys = []
-    values = []
-    size = 0
-    for key, stored in islice(found, count):
-        keys.append(key)
-        values.append(stored)
-        size += len(stored)
-        if size > _BATCH_BYTES or not low <= key < high:
-            break
-    return keys, values, size > _BATCH_BYTES or len(keys) == count
 
 
 def search(
