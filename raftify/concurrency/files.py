@@ -7,7 +7,9 @@ follows a link among the directories of the path, and LMDB and RocksDB open thei
 So `reject_links` searches given names in the data directory, and all below them, and raises
 StorageError for a link. The data directory itself may be a link.
 
-Syncs: `sync_file` chooses the system call that makes data durable on this platform.
+Syncs: `sync_file` chooses the system call that makes data durable on this platform. A thread that
+fills a large file would alternate between computing and waiting for its syncs. After
+`start_writeback`, the disk works while the thread computes.
 
 Locks: LMDB finds out by POSIX locks which processes use a file. A process loses these locks when it
 closes any descriptor of the lock file, for example when the program copies its data directory. The
@@ -91,6 +93,18 @@ def sync_file(descriptor: int, *, data_only: bool = False) -> None:
         os.fdatasync(descriptor)
     else:
         os.fsync(descriptor)
+
+
+def start_writeback(descriptor: int, start: int, stop: int) -> None:
+    """Let the disk write the new bytes from `start` to `stop`, without waiting. Only on Linux.
+
+    This makes no data durable, and reports no error. The next sync does both, and is short.
+    """
+    if sys.platform == "linux":
+        # Python has no `sync_file_range`. This advice also starts the writing of changed pages. It
+        # removes the pages that are already written from the cache, so the range should have none.
+        with suppress(OSError):
+            os.posix_fadvise(descriptor, start, stop - start, os.POSIX_FADV_DONTNEED)
 
 
 def limit_advice(error: Exception) -> str:

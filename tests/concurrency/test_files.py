@@ -1,4 +1,4 @@
-"""A large file is freed in steps, unless it has another user."""
+"""A large file is written in steps, and freed in steps unless it has another user."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftify.concurrency import files
+from raftify.raft.storage.backend import DiskFile
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs leases")
 
@@ -49,3 +50,21 @@ def test_a_file_is_freed_at_once_if_no_thread_can_start(
     monkeypatch.setattr(threading.Thread, "start", Mock(side_effect=RuntimeError))
     files.remove_file(path)
     assert f"{path} (deleted)" not in map(os.path.realpath, Path("/proc/self/fd").iterdir())
+
+
+def test_the_disk_gets_each_new_part_of_a_file_before_the_sync(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Advice for a synced part would remove it from the cache. Failed advice is no error."""
+    advise = Mock(side_effect=OSError)
+    monkeypatch.setattr(os, "posix_fadvise", advise)
+    part = bytes(3 << 19)
+    file = DiskFile(tmp_path / "file")
+    file.write(part)
+    file.write(part)
+    file.write(b"small")
+    file.sync()
+    file.write(part)
+    file.close()
+    ranges = [call.args[1:3] for call in advise.call_args_list]
+    assert ranges == [(start, len(part)) for start in (0, len(part), 2 * len(part) + 5)]

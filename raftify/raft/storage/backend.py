@@ -29,7 +29,13 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Protocol, Self, TypeAlias, runtime_checkable
 
-from raftify.concurrency.files import limit_advice, private_opener, remove_file, sync_file
+from raftify.concurrency.files import (
+    limit_advice,
+    private_opener,
+    remove_file,
+    start_writeback,
+    sync_file,
+)
 from raftify.errors import StorageError, StorageFull
 
 if TYPE_CHECKING:
@@ -323,11 +329,20 @@ class DiskFile:
 
     def __init__(self, path: Path) -> None:
         self._file = open(path, "xb", _WRITE_BUFFER_BYTES, opener=private_opener)  # noqa: SIM115 - see `close`
-        self.write = self._file.write
+        #: The bytes before this position are on the disk, or on their way to it.
+        self._position = 0
+
+    def write(self, data: bytes, /) -> None:
+        self._file.write(data)
+        end = self._file.raw.tell()  # without the buffered bytes
+        if end - self._position >= _WRITE_BUFFER_BYTES:
+            start_writeback(self._file.fileno(), self._position, end)
+            self._position = end
 
     def sync(self) -> None:
         self._file.flush()
         sync_file(self._file.fileno())
+        self._position = self._file.tell()
 
     def close(self) -> None:
         self._file.close()
