@@ -5,6 +5,7 @@ four bytes, and a MessagePack list of (key, value) pairs in key order. The size 
 Only one block is in memory at a time, so the records can be larger than the memory.
 
 Equal records give equal bytes, so the members also hash these bytes to compare their states.
+Therefore the bounds of the blocks must not change, also not in a later release of this format.
 
 `read_records` raises an error for a snapshot that is truncated, has unsorted keys, or comes from a
 newer release or another state machine. The format has no checksum, because the snapshot file of
