@@ -42,7 +42,7 @@ OUT_OF_ORDER: Final = "its keys are not in order"
 _FIRST_BATCH: Final = 2
 _MAX_BATCH: Final = 256
 _BATCH_BYTES: Final = 1 << 18
-#: The records in a batch of `all_records`. Its caller needs all, so no record is read in vain.
+#: The records in a batch of `all_records`. It starts large, because its caller needs all.
 _WHOLE_FILE_BATCH: Final = 1000
 
 
