@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from typing import Final
 
 from raftify.core.handlers.replication import on_persist_entries
 from raftify.core.raft_core import RaftCore
 from raftify.core.ready import LightReady, Ready
-from raftify.core.types import Entry, HardState, Role
+from raftify.core.types import Entry, HardState, Role, Snapshot
 from raftify.errors import InvariantViolation, LogTemporarilyUnavailable
+
+#: All Readies without a snapshot share it. A new one would need three objects.
+_NO_SNAPSHOT: Final = Snapshot()
 
 
 @dataclass(slots=True)
@@ -102,7 +106,7 @@ class ReadyQueue:
         core = self._core
         self._last_number += 1
         self._open_number = self._last_number
-        ready = Ready(number=self._last_number)
+        ready = Ready(self._last_number, snapshot=_NO_SNAPSHOT)
         self._fill_states(ready)
         self._fill_log(ready)
         ready.committed_entries = self._next_committed_entries()
@@ -114,16 +118,15 @@ class ReadyQueue:
 
     def _fill_states(self, ready: Ready) -> None:
         core = self._core
-        soft_state = core.soft_state()
-        if soft_state != self._prev_ss:
-            ready.ss = soft_state
-        hard_state = core.hard_state()
-        previous = self._prev_hs
-        if hard_state != previous:
-            ready.hs = hard_state
-            if (hard_state.term, hard_state.vote) != (previous.term, previous.vote):
-                ready.must_sync = True
-                self._last_vote_number = ready.number
+        soft = self._prev_ss
+        hard = self._prev_hs
+        if core.role is not soft.raft_state or core.leader_id != soft.leader_id:
+            ready.ss = core.soft_state()
+        if core.term != hard.term or core.vote != hard.vote:
+            ready.must_sync = True
+            self._last_vote_number = ready.number
+        if ready.must_sync or core.raft_log.committed != hard.commit:
+            ready.hs = core.hard_state()
         if core.read_states:
             ready.read_states, core.read_states = core.read_states, []
         if core.dropped_reads:

@@ -33,6 +33,8 @@ def send_append(core: RaftCore, to: int) -> None:
 def send_append_aggressively(core: RaftCore, to: int) -> None:
     """Send appends to `to` until it has all entries or the inflight limit is reached."""
     progress = core.tracker.progress[to]
+    if progress.next_idx > core.raft_log.last_index() and not progress.pending_request_snapshot:
+        return  # the usual case after a response, which needs no read of the storage
     while maybe_send_append(core, to, progress, allow_empty=False):
         pass
 

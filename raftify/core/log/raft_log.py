@@ -103,11 +103,9 @@ class RaftLog:
 
     def last_index(self) -> int:
         """Return the index of the last entry, or of the snapshot if there are no entries."""
+        # `offset` follows the last stored entry or the snapshot, so the storage need not be asked.
         unstable = self.unstable
-        if unstable.entries:
-            return unstable.offset + len(unstable.entries) - 1
-        snapshot = unstable.snapshot
-        return self.store.last_index() if snapshot is None else snapshot.metadata.index
+        return unstable.offset + len(unstable.entries) - 1
 
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`, or 0 if the index is outside of the log.
@@ -117,9 +115,9 @@ class RaftLog:
         """
         unstable = self.unstable
         position = index - unstable.offset
-        if 0 <= position < len(unstable.entries):
-            return unstable.entries[position].term
-        if index < self.first_index() - 1 or index > self.last_index():
+        if position >= 0:
+            return unstable.entries[position].term if position < len(unstable.entries) else 0
+        if index < self.first_index() - 1:
             return 0
         term = unstable.maybe_term(index)
         return self.store.term(index) if term is None else term
@@ -418,8 +416,10 @@ class RaftLog:
 
     def next_entries_since(self, index: int, max_size_bytes: int | None = None) -> list[Entry]:
         """Return entries after `index` that may be applied, up to `max_size_bytes` or one entry."""
-        low = max(index + 1, self.first_index())
         high = self.applied_index_upper_bound() + 1
+        if high <= index + 1:
+            return []
+        low = max(index + 1, self.first_index())
         return self.slice(low, high, max_size_bytes) if high > low else []
 
     def has_next_entries_since(self, index: int) -> bool:

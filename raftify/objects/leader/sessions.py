@@ -32,7 +32,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from enum import IntEnum
 from functools import partial
@@ -285,7 +285,12 @@ class Sessions:
         if session.lowest_pending > use.first_pending:
             low = prefix + use.first_pending.to_bytes(8)
             high = prefix + session.lowest_pending.to_bytes(8)
-            confirmed = {key: len(key) + len(data) for key, data in self._view.scan(low, high)}
+            found: Iterable[tuple[bytes, bytes | None]]
+            if session.lowest_pending == use.first_pending + 1:
+                found = [(low, self._view.get(low))]  # the usual case; a scan costs much more
+            else:
+                found = self._view.scan(low, high)
+            confirmed = {key: len(key) + len(data) for key, data in found if data is not None}
             growth -= sum(confirmed.values()) + _RECORD_OVERHEAD * len(confirmed)
             if len(confirmed) > _MAX_SINGLE_DELETIONS:
                 self._changes.ranges.append((low, high))

@@ -273,28 +273,33 @@ def add_message(batch: pb.MessageBatch, message: Message) -> pb.RawMessage:
 
     Fills it in place, because adding an existing protobuf message would copy all entries.
     """
-    wire = batch.messages.add(
-        msg_type=message.msg_type,
-        to=message.to,
-        term=message.term,
-        log_term=message.log_term,
-        index=message.index,
-        entries=encode_entries(message.entries),
-        commit=message.commit,
-        reject=message.reject,
-        reject_hint=message.reject_hint,
-        context=message.context,
-        request_snapshot=message.request_snapshot,
-        commit_term=message.commit_term,
-        priority=message.priority,
-        available_bytes=message.available_bytes,
-        pause_appends=message.pause_appends,
-        reserve_bytes=message.reserve_bytes,
-        applied=message.applied,
-        disputes_state=message.disputes_state,
-        is_stopping=message.is_stopping,
-    )
+    # Optimized: keyword arguments take twice as long, and most fields usually have their default.
+    wire = batch.messages.add()
+    wire.msg_type = message.msg_type
+    wire.to = message.to
     setattr(wire, "from", message.from_)
+    wire.term = message.term
+    wire.log_term = message.log_term
+    wire.index = message.index
+    wire.commit = message.commit
+    wire.commit_term = message.commit_term
+    wire.reserve_bytes = message.reserve_bytes
+    wire.applied = message.applied
+    if message.entries:
+        wire.entries.extend(encode_entries(message.entries))
+    if message.context:
+        wire.context = message.context
+    if message.available_bytes is not None:
+        wire.available_bytes = message.available_bytes
+    if message.reject or message.reject_hint or message.request_snapshot or message.priority:
+        wire.reject = message.reject
+        wire.reject_hint = message.reject_hint
+        wire.request_snapshot = message.request_snapshot
+        wire.priority = message.priority
+    if message.pause_appends or message.disputes_state or message.is_stopping:
+        wire.pause_appends = message.pause_appends
+        wire.disputes_state = message.disputes_state
+        wire.is_stopping = message.is_stopping
     if message.snapshot is not None:
         wire.snapshot.CopyFrom(snapshot_to_wire(message.snapshot))
     return wire
