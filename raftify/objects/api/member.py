@@ -91,6 +91,7 @@ from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import split_call
 from raftify.objects.watch.history import ChangeHistory, WatchRequest, WatchUpdate
+from raftify.objects.watch.prompt_apply import PromptApply
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.service import Caller, Service
@@ -222,7 +223,9 @@ class MemberService:
         reporting = report_jobs(raft, self._definition, now, self._read_records)
         background.add(asyncio.create_task(reporting), "count the jobs")
         interval = _DUE_JOBS_INTERVAL if environment.starts_jobs else _TEST_DUE_JOBS_INTERVAL
-        self._due_jobs = DueJobs(raft, now, self._read_records, interval)
+        self._due_jobs = DueJobs(
+            raft.state_machine(), PromptApply(raft), now, self._read_records, interval
+        )
         background.add(asyncio.create_task(self._due_jobs.run()), "count the jobs for workers")
 
     def _create_effects(self, environment: MemberEnvironment) -> EffectRunner:

@@ -77,7 +77,7 @@ from raftify.objects.watch.conversions import (
     replaced_fields,
     selects,
 )
-from raftify.objects.watch.observer import Observer
+from raftify.objects.watch.prompt_apply import PromptApply
 from raftify.raft.api.raft import Raft
 
 #: Above this size in bytes, the history drops its oldest quarter.
@@ -295,7 +295,7 @@ class ChangeHistory:
         # Each selected key begins with these bytes. An entry that does not contain them, and has no
         # deleted range, need not be decoded.
         prefix = _common_prefix(request.low[:MAX_KEY_BYTES], request.high)
-        async with Observer(self._raft):
+        async with PromptApply(self._raft):
             while not self._has_ended:
                 head, pending = await self._step(request, after, prefix)
                 after = pending[0].revision

@@ -275,7 +275,7 @@ def add_message(batch: pb.MessageBatch, message: Message) -> pb.RawMessage:
     """
     # Optimized: keyword arguments take twice as long, and most fields usually have their default.
     wire = batch.messages.add()
-    wire.msg_type = message.msg_type
+    wire.msg_type = message.msg_type  # type: ignore[assignment]  # the numbers are the same
     wire.to = message.to
     setattr(wire, "from", message.from_)
     wire.term = message.term

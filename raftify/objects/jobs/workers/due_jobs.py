@@ -27,7 +27,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
@@ -37,8 +37,6 @@ from raftify.objects.prefixes import DUE_JOBS_PREFIX
 from raftify.objects.store.jobs import MAX_NAME_BYTES, Jobs, Queues
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
-from raftify.objects.watch.observer import Observer
-from raftify.raft.api.raft import Raft
 
 #: Seconds after which a worker gets a signal without a due job.
 _IDLE_SECONDS: Final = 10.0
@@ -69,6 +67,7 @@ class DueJobs:
     """The streams of the idle workers of one member. Use it on the event loop.
 
     Args:
+        prompt_apply: the member applies no entry late while a block of it runs.
         clocks: returns the wall clock and the elapsed time, in seconds.
         read: runs a function on the stored records, on a thread.
         interval: the longest time between two counts, in seconds.
@@ -76,12 +75,13 @@ class DueJobs:
 
     def __init__(
         self,
-        raft: Raft[Replica],
+        replica: Replica,
+        prompt_apply: AbstractAsyncContextManager[None],
         clocks: Callable[[], tuple[float, float]],
         read: Callable[[Callable[[Reader], DueCount]], Awaitable[DueCount]],
         interval: float,
     ) -> None:
-        self._observer = Observer(raft)
+        self._prompt_apply = prompt_apply
         self._clocks = clocks
         self._read = read
         self._interval = interval
@@ -97,7 +97,7 @@ class DueJobs:
         #: An entry has added or removed a job since the start of the last count.
         self._is_stale = False
         self._has_ended = False
-        raft.state_machine().on_job_count = self._on_job_count
+        replica.on_job_count = self._on_job_count
 
     async def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
         """Yield the signals for a `due_jobs_request`. Raise NodeStopped when the member stops."""
@@ -105,7 +105,7 @@ class DueJobs:
             raise Rejected(f"the name of an effect has at most {MAX_NAME_BYTES} bytes")
         effect = data[len(DUE_JOBS_PREFIX) :].decode(errors="replace")
         signaled_at = -1
-        async with self._observer:
+        async with self._prompt_apply:
             while not self._has_ended:
                 if self._unsignaled[effect] and signaled_at < self._counts:
                     self._unsignaled[effect] -= 1

@@ -1,4 +1,4 @@
-"""Observer: lets a member apply each entry at once, while a watch or a worker waits for changes.
+"""PromptApply: a member applies each entry at once, while a watch or a worker waits for changes.
 
 A member applies entries up to 20 ms late if no call waits for them (`ApplyDelay` in layer 1). The
 node knows its own calls, but not the code that waits for the callbacks of the `Replica`.
@@ -18,7 +18,7 @@ from raftify.raft.api.raft import Raft
 _TIMEOUT: Final = 0.2
 
 
-class Observer:
+class PromptApply:
     """`async with` applies the late entries, and allows no further ones while its block runs."""
 
     def __init__(self, raft: Raft[Replica]) -> None:
