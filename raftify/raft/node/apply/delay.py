@@ -72,6 +72,7 @@ class ApplyDelay:
         self._prompt_until = -math.inf
         self._next_batch = -math.inf
         self._catch_up_until = -math.inf
+        context.state.on_wait = self.on_wait
 
     def on_committed(self, entries: list[Entry], *, is_awaited: bool) -> None:
         """Take the next committed entries. They are durable on this node.
