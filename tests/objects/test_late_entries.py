@@ -219,6 +219,7 @@ async def test_each_late_entry_is_applied_once(members: Members, fault: str) -> 
         elif fault == "rebuild":
             follower.machine.damage = "a bad record"
         elif fault == "new member":
+            stream.is_wanted = False
             await members.cluster.join()
         else:
             call = asyncio.create_task(members.call(follower, Bank.deposit, "bob"))
