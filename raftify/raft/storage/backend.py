@@ -334,8 +334,9 @@ class DiskFile:
 
     def write(self, data: bytes, /) -> None:
         self._file.write(data)
-        end = self._file.raw.tell()  # without the buffered bytes
+        end = self._file.tell()
         if end - self._position >= _WRITE_BUFFER_BYTES:
+            self._file.flush()
             start_writeback(self._file.fileno(), self._position, end)
             self._position = end
 
