@@ -24,9 +24,10 @@ _SIZES: Final = (
 #: The size of the length that follows the first byte, by that byte minus 0xC4. The formats with a
 #: length are, in this order: bytes, extensions, texts, arrays and maps.
 _WIDTHS: Final = (1, 2, 4, 1, 2, 4, *[0] * 15, 1, 2, 4, 2, 4, 2, 4)
-#: The first bytes of texts and of integers.
+#: The first bytes of texts and of integers. As a key, None counts as an integer, because its hash
+#: has no secret either.
 _TEXTS: Final = frozenset((*range(0xA0, 0xC0), 0xD9, 0xDA, 0xDB))
-_INTS: Final = frozenset((*range(0x80), *range(0xCC, 0xD4), *range(0xE0, 0x100)))
+_INTS: Final = frozenset((*range(0x80), 0xC0, *range(0xCC, 0xD4), *range(0xE0, 0x100)))
 
 
 class Measurement(NamedTuple):
@@ -38,7 +39,7 @@ class Measurement(NamedTuple):
     entries: int
     #: The square of the number of integer keys of each map, summed over all maps.
     int_key_squares: int
-    #: True if a map has a key that is neither a text nor an integer.
+    #: True if a map has a key that is neither a text, nor an integer, nor None.
     has_other_keys: bool
     #: The bytes of the largest extension of each type. The fixed formats, which have at most 16
     #: bytes, are omitted.
