@@ -56,15 +56,31 @@ def test_the_disk_gets_each_new_part_of_a_file_before_the_sync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Advice for a synced part would remove it from the cache. Failed advice is no error."""
-    advise = Mock(side_effect=OSError)
+    advised: list[tuple[int, int, int]] = []
+
+    def advise(descriptor: int, start: int, length: int, _advice: int) -> None:
+        advised.append((start, start + length, os.fstat(descriptor).st_size))
+        raise OSError
+
     monkeypatch.setattr(os, "posix_fadvise", advise)
-    part = bytes(3 << 19)
+    size = 3 << 19
     file = DiskFile(tmp_path / "file")
-    file.write(part)
-    file.write(part)
+    file.write(bytes(size))
+    file.write(bytes(size))
     file.write(b"small")
     file.sync()
-    file.write(part)
+    file.write(bytes(size // 2))
+    file.write(bytes(size // 2))  # this one fits into the buffer
     file.close()
-    ranges = [call.args[1:3] for call in advise.call_args_list]
-    assert ranges == [(start, len(part)) for start in (0, len(part), 2 * len(part) + 5)]
+    starts = (0, size, 2 * size + 5)
+    assert advised == [(start, start + size, start + size) for start in starts]
+
+
+def test_a_small_write_only_fills_the_buffer(tmp_path: Path) -> None:
+    """`tell` is a system call. After each one, the thread can wait 5 ms for the GIL."""
+    file = DiskFile(tmp_path / "file")
+    buffered = Mock(wraps=file._file)
+    file._file = buffered
+    file.write(b"small")
+    file.close()
+    assert [name for name, *_ in buffered.method_calls] == ["write", "close"]

@@ -329,21 +329,22 @@ class DiskFile:
 
     def __init__(self, path: Path) -> None:
         self._file = open(path, "xb", _WRITE_BUFFER_BYTES, opener=private_opener)  # noqa: SIM115 - see `close`
+        #: The written bytes. `tell` would make a system call, and release the GIL, for each write.
+        self._size = 0
         #: The bytes before this position are on the disk, or on their way to it.
         self._position = 0
 
     def write(self, data: bytes, /) -> None:
-        self._file.write(data)
-        end = self._file.tell()
-        if end - self._position >= _WRITE_BUFFER_BYTES:
+        self._size += self._file.write(data)
+        if self._size - self._position >= _WRITE_BUFFER_BYTES:
             self._file.flush()
-            start_writeback(self._file.fileno(), self._position, end)
-            self._position = end
+            start_writeback(self._file.fileno(), self._position, self._size)
+            self._position = self._size
 
     def sync(self) -> None:
         self._file.flush()
         sync_file(self._file.fileno())
-        self._position = self._file.tell()
+        self._position = self._size
 
     def close(self) -> None:
         self._file.close()
