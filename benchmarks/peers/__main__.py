@@ -3,7 +3,8 @@
 The parts `reads`, `calls`, `threads` and `locks` compare Python clients of raftify and of etcd.
 `records` compares the import and the pages of pydantic records on one member with SQLite. In these
 parts, raftify has a secret, and runs as the manual recommends for production: with child processes.
-A second cluster runs the class on threads, which is the default of `Node`.
+A second cluster runs the class on threads, which is the default of `Node`. The part `locks` has no
+class: its only cluster of raftify is the coordination service.
 
 The parts `fast` and `slow` compare writes of 100 bytes in the leader's process, on the real disk
 and with 1 ms added to each flush. The clusters of a comparison run at the same time, and get the

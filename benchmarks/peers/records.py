@@ -1,8 +1,9 @@
 """Import pydantic records and read them in pages, with raftify and with SQLite.
 
-The first argument is a key of `PROGRAMS`. Both systems create and validate each record once for the
-import, sync each batch, and return validated records. The commands `write` and `read_pages` return
-a `Round` whose rate counts records. Its latency is that of a batch or a page.
+The first argument is a key of `PROGRAMS`. Both systems create each record as a model, sync each
+batch, and return models. raftify validates a record again when the member receives it, and SQLite's
+program does so when it reads the record. The commands `write` and `read_pages` return a `Round`
+whose rate counts records. Its latency is that of a batch or a page.
 """
 
 from __future__ import annotations
