@@ -127,7 +127,8 @@ class FormBuilder:
         self.has_limits = False
         #: True if a hint of a result has a serializer of pydantic, or a similar setting.
         self.has_serializers = False
-        #: The forms of all classes in the hints.
+        #: The forms of all classes in the hints. A class follows the classes of its fields, unless
+        #: they refer back to it.
         self.classes: list[FieldsForm] = []
         #: The same forms by their class and its type arguments, which need not be hashable.
         self._known: list[tuple[object, FieldsForm]] = []
@@ -138,7 +139,9 @@ class FormBuilder:
 
     def finish(self) -> None:
         """Encode the defaults of the classes. This needs all forms to be complete."""
-        for form in reversed(self.classes):
+        # The plain data of an argument lists its fields that have their default. So a default that
+        # is an instance needs the defaults of its class first.
+        for form in self.classes:
             form.encode_defaults()
 
     def form(self, hint: Any, place: str) -> Form:
@@ -298,7 +301,6 @@ class FormBuilder:
 
     def define(self, form: FieldsForm, fields: abc.Iterable[Declaration], place: str) -> None:
         """Give `form` its fields."""
-        self.classes.append(form)
         attributes = []
         for name, declared, default, factory, is_optional in fields:
             if type(default).__name__ == "FieldInfo":
@@ -316,6 +318,7 @@ class FormBuilder:
             attributes.append(attribute)
         check_unique([attribute.stored_name for attribute in attributes], place)
         form.define(attributes)
+        self.classes.append(form)
 
 
 class Declaration(NamedTuple):
