@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -130,3 +131,29 @@ def test_the_check_of_a_record_finds_the_limits_in_its_parts() -> None:
     assert is_within_limits(form, invoice())
     assert not is_within_limits(form, invoice(first=-1))
     assert not is_within_limits(form, invoice(other=-1))
+
+
+class Labelled(pydantic.BaseModel, extra="allow"):
+    name: str = ""
+
+
+def test_the_copy_for_validators_keeps_extra_values_and_the_length_of_a_deque() -> None:
+    labelled = Labelled.model_validate({"colors": ["red"]})
+    copied = Codec(Labelled, "labelled").form.copy(labelled)
+    assert copied == labelled
+    copied.colors.clear()
+    assert labelled.model_extra == {"colors": ["red"]}
+    assert Codec(deque[int], "recent").form.copy(deque([1], maxlen=2)).maxlen == 2
+
+
+def test_a_field_that_an_old_record_lacks_is_unset() -> None:
+    note = Codec(Note, "note").decode(pack({"words": ["a"]}))
+    assert note.model_fields_set == {"words"}
+
+
+def test_the_decoder_and_the_encoder_allow_a_list_at_the_same_levels() -> None:
+    form = Codec(list[str], "words").form
+    for convert in (form.write, form.read):
+        assert convert(["a"], MAX_DEPTH - 1) == ["a"]
+        with pytest.raises(Mismatch, match="levels"):
+            convert(["a"], MAX_DEPTH)
