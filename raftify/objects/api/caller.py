@@ -286,8 +286,7 @@ class StateCaller(Generic[S]):
             QueryFailed: the read changed the state, the query raised another exception or exceeded
                 its time limit, or the member has a release that cannot read the data.
             ProposalDropped: on a client, a member that uses threads has frozen or ended during the
-                query, or has lost its leadership during a slow one. Read again later, but not
-                without a limit: the query can be the cause.
+                query. Read again later, but not without a limit: the query can be the cause.
             ConfigError: an argument is invalid, a method of the class has no @query, or a client
                 got another function.
             NoLeader, DeadlineExceeded: no response within the timeout.

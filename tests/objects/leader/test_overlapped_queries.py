@@ -160,19 +160,23 @@ async def test_a_query_that_hangs_ends_with_its_caller(
         assert [future.cancelled() for future in scene.started] == [True]
 
 
-@pytest.mark.parametrize("has_threads", [False, True])
+@pytest.mark.parametrize(("has_threads", "freezes"), [(False, True), (True, False), (True, True)])
 @replicated(Bank)
-async def test_a_slow_query_on_a_thread_does_not_follow_the_leadership(
-    members: Members, has_threads: bool
+async def test_a_slow_query_follows_the_leadership_unless_it_may_have_frozen_its_member(
+    members: Members, has_threads: bool, freezes: bool
 ) -> None:
-    """It may have frozen its member, and would then freeze each leader in turn."""
+    """Such a query would freeze each leader in turn."""
     async with distant_followers(members) as scene:
         scene.leader.machine.lacks_isolation = has_threads
         members.callers[scene.leader].latency = 20
         read = scene.read()
         await members.cluster.until(lambda: bool(scene.started))
         scene.cut_off_leader()
-        if has_threads:
+        if freezes:
+            scene.leader.pause()
+            await asyncio.sleep(0.7)
+            scene.leader.resume()
+        if has_threads and freezes:
             with pytest.raises(ProposalDropped, match="The query can be the cause"):
                 await read
         else:

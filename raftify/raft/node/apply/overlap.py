@@ -11,7 +11,8 @@ when entry 8 is applied. A deposed leader drops the attempt, and its caller gets
 
 A query of a state machine with `lacks_isolation` can freeze its member, which then loses its
 leadership. After NotLeader, a client would send that query to the next leader, and freeze that one,
-too. So after a slow attempt, the caller gets an error that it does not repeat (`crash_guard.py`).
+too. So if the event loop has missed its ticks during the attempt, the caller gets an error that it
+does not repeat (`crash_guard.py`). A query that is only slow goes to the next leader.
 
 Invariants:
 
@@ -32,8 +33,8 @@ from raftify.raft.node.apply.queries import Query, QueryHost
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
 
-#: An attempt that takes this share of the election timeout can have caused an election.
-_SLOW_SHARE: Final = 0.5
+#: A pause of the event loop for this share of the election timeout can have caused an election.
+_PAUSE_SHARE: Final = 0.5
 #: The iterations of the event loop in which the core creates the heartbeats, and the transport
 #: sends them. The attempt begins afterwards, because it would delay them.
 _SEND_ITERATIONS: Final = 2
@@ -42,7 +43,7 @@ _SEND_ITERATIONS: Final = 2
 class OverlappedQuery:
     """One query during its request for a read index. End it with `confirm` or `drop`.
 
-    Create it directly before that request.
+    Create it directly before that request, and call `on_tick` until the end.
     """
 
     def __init__(
@@ -58,9 +59,11 @@ class OverlappedQuery:
         #: `NodeState.applied` and `StateCondition.loads` at the start of the attempt.
         self._applied = 0
         self._loads = 0
-        #: The times of the event loop at the start and at the end of the attempt.
-        self._started_at = 0.0
-        self._ended_at: float | None = None
+        #: The time of the event loop at the start of the attempt, or at the last tick since then.
+        #: None unless the attempt runs.
+        self._last_tick: float | None = None
+        #: The seconds by which the ticks were late during the attempt.
+        self._paused_seconds = 0.0
         self._next_step = self._loop.call_soon(self._begin_after, _SEND_ITERATIONS)
 
     def _begin_after(self, iterations: int) -> None:
@@ -78,14 +81,24 @@ class OverlappedQuery:
             return
         self._applied = state.applied
         self._loads = condition.loads
-        self._started_at = self._loop.time()
+        start = self._loop.time()
         attempt = self._loop.create_future()
         if self._host.start_query(self._data, attempt):
             attempt.add_done_callback(self._on_ended)
             self._attempt = attempt
+            self._last_tick = start
+
+    def on_tick(self) -> None:
+        """Count the time for which the event loop has paused during the attempt."""
+        if self._last_tick is not None:
+            now = self._loop.time()
+            due = self._last_tick + self._context.config.tick_interval
+            self._paused_seconds += max(now - due, 0)
+            self._last_tick = now
 
     def _on_ended(self, attempt: asyncio.Future[bytes]) -> None:
-        self._ended_at = self._loop.time()
+        self.on_tick()
+        self._last_tick = None
         if not attempt.cancelled():
             attempt.exception()  # asyncio would log the error of a dropped attempt
 
@@ -127,13 +140,13 @@ class OverlappedQuery:
             self._future.set_exception(self._lost_leadership())
 
     def _may_have_frozen(self) -> bool:
-        end = self._loop.time() if self._ended_at is None else self._ended_at
-        is_slow = end - self._started_at >= _SLOW_SHARE * self._context.config.election_timeout
-        return is_slow and self._runner.state_machine.lacks_isolation
+        self.on_tick()  # after a pause, the messages can arrive before the tick
+        has_paused = self._paused_seconds >= _PAUSE_SHARE * self._context.config.election_timeout
+        return has_paused and self._runner.state_machine.lacks_isolation
 
     def _lost_leadership(self) -> ProposalDropped:
         return ProposalDropped(
-            f"{self._context.state.label} has lost its leadership during a slow query: read again "
-            "later. The query can be the cause, so it was not sent to another member. With "
-            "`subprocess=True`, a query cannot stop a member, and the client repeats it"
+            f"{self._context.state.label} has frozen during the query, and lost its leadership: "
+            "read again later. The query can be the cause, so it was not sent to another member. "
+            "With `subprocess=True`, a query cannot stop a member, and the client repeats it"
         )._with_reason(ErrorReason.RESPONSE_LOST)
