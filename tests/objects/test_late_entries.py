@@ -206,6 +206,27 @@ async def test_a_stop_applies_the_late_entries(members: Members) -> None:
     assert await members.agreed(ann) == stream.balance
 
 
+@replicated(Bank)
+async def test_a_received_snapshot_replaces_the_late_entries(members: Members) -> None:
+    async with stream_of(members) as stream:
+        follower = stream.follower
+        await stream.until_late()
+        follower.runtime._delay._seconds = 5.0
+        await stream.until_late()
+        await stream.end()
+        await asyncio.sleep(0.03)
+        head = follower.machine.head
+        condition = follower.runtime._runner.condition
+        loads = condition.loads
+        follower.runtime.context.raw.request_snapshot()
+        await members.cluster.until(lambda: follower.machine.head != head, timeout=1)
+        await members.cluster.until(lambda: not follower.machine.is_late, timeout=0.1)
+        assert condition.loads > loads
+        balance = await stream.client.call(Bank.deposit, "ann")
+        assert await members.read(follower, ann) == balance == stream.balance + 1
+    assert await members.agreed(ann) == balance
+
+
 @pytest.mark.parametrize("fault", ["crash", "rebuild", "new leader", "new member"])
 @replicated(Bank)
 async def test_each_late_entry_is_applied_once(members: Members, fault: str) -> None:
