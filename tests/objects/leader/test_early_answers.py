@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
+from itertools import product
 from typing import Any, NoReturn
 
 import pytest
@@ -34,6 +36,10 @@ async def client_of(members: Members) -> AsyncIterator[SimulatedClient[Ledger]]:
     for node in members.cluster.running():
         node.unstall()
     await client.client.close()
+
+
+def refuse(*_changes: object) -> NoReturn:
+    raise StorageFull("the disk is full")
 
 
 async def is_pending(task: asyncio.Task[Any]) -> bool:
@@ -97,11 +103,8 @@ async def test_a_call_on_a_node_returns_after_its_apply(members: Members, role: 
             assert await transfer == node.id
 
 
-@pytest.mark.parametrize(
-    "kind", ["client", "json", "leader", "function", "follower", "stale", "stale function"]
-)
 @replicated(Ledger)
-async def test_each_later_read_sees_the_change(members: Members, kind: str) -> None:
+async def test_each_later_read_sees_the_change(members: Members) -> None:
     async with client_of(members) as client:
         leader, follower, _ = await members.roles()
         stale = members.callers[leader].with_options(stale=True)
@@ -122,41 +125,64 @@ async def test_each_later_read_sees_the_change(members: Members, kind: str) -> N
             "stale": lambda: stale.run(lambda _: stale.read(Ledger.total)),
             "stale function": lambda: stale.run(lambda _: stale.read(total)),
         }
-        read = reads[kind]
-        assert await read() == 0
         leader.apply_latency = follower.apply_latency = 0.02
-        await client.call(Ledger.deposit, 1)
-        assert leader.machine.is_late
-        assert await read() == 1
-        await commands.call("deposit", '{"amount": 1}', None, 5)
-        assert leader.machine.is_late
-        assert await read() == 2
+        for kind, read in reads.items():
+            before = await read()
+            await client.call(Ledger.deposit, 1)
+            assert leader.machine.is_late
+            assert await read() == before + 1, kind
+            await commands.call("deposit", '{"amount": 1}', None, 5)
+            assert leader.machine.is_late
+            assert await read() == before + 2, kind
 
 
-@pytest.mark.parametrize("has_revision", [False, True])
-@pytest.mark.parametrize("role", [0, 1])
 @replicated(Ledger)
-async def test_a_watch_begins_after_an_answered_command(
-    members: Members, role: int, has_revision: bool
+async def test_a_stale_read_on_the_leader_waits_for_a_slow_apply_but_not_for_space(
+    members: Members,
 ) -> None:
     async with client_of(members) as client:
-        node = (await members.roles())[role]
-        node.apply_latency = 0.02
+        leader, *_ = await members.roles()
+        stale = members.callers[leader].with_options(stale=True)
+        leader.stall(disk=False)
         await client.call(Ledger.deposit, 1)
-        revision = await client.call(Ledger.revision)
-        has_begun = asyncio.Event()
+        await asyncio.sleep(0.15)
+        read = asyncio.create_task(stale.run(lambda _: stale.read(Ledger.total)))
+        await asyncio.sleep(0.15)
+        leader.unstall()
+        assert await read == 1
 
-        async def next_revision(member: Member[Ledger]) -> int:
-            watch = await member.watch(after=revision if has_revision else None)
-            has_begun.set()
-            change = await anext(watch)
-            await watch.aclose()
-            return change.revision
-
-        watching = asyncio.create_task(members.callers[node].run(next_revision))
-        await has_begun.wait()
+        vars(leader.machine.records)["write"] = refuse
         await client.call(Ledger.deposit, 1)
-        assert await watching == revision + 1
+        await members.cluster.until(lambda: bool(leader.machine.lack_of_space))
+        async with asyncio.timeout(0.15):
+            assert await stale.run(lambda _: stale.read(Ledger.total)) == 1
+        del vars(leader.machine.records)["write"]
+        assert await balance(members) == 2
+
+
+@replicated(Ledger)
+async def test_a_watch_begins_after_an_answered_command(members: Members) -> None:
+    has_begun = asyncio.Event()
+
+    async def next_revision(member: Member[Ledger], after: int | None) -> int:
+        watch = await member.watch(after=after)
+        has_begun.set()
+        change = await anext(watch)
+        await watch.aclose()
+        return change.revision
+
+    async with client_of(members) as client:
+        leader, follower, _ = await members.roles()
+        for node, has_revision in product((follower, leader), (False, True)):
+            node.apply_latency = 0.02
+            await client.call(Ledger.deposit, 1)
+            revision = await client.call(Ledger.revision)
+            has_begun.clear()
+            watch = partial(next_revision, after=revision if has_revision else None)
+            watching = asyncio.create_task(members.callers[node].run(watch))
+            await has_begun.wait()
+            await client.call(Ledger.deposit, 1)
+            assert await watching == revision + 1
 
 
 @replicated(Ledger)
@@ -178,15 +204,32 @@ async def test_a_committed_entry_after_a_refused_one_is_not_answered(
         assert RUNS.count("deposit") == 4
 
 
+@replicated(Ledger)
+async def test_a_batch_of_late_entries_can_contain_a_rejected_one(
+    members: Members, gate: Gate
+) -> None:
+    async with client_of(members) as client:
+        _, follower, _ = await members.roles()
+        follower.runtime._delay._seconds = 1.0
+        await client.call(Ledger.revision)
+        await asyncio.sleep(0.03)
+        head = follower.machine.head
+        first, refused = await gate.hold(members, client.call(Ledger.deposit, 10))
+        second, rejected = await gate.hold(members, client.call(Ledger.deposit, 1))
+        refused.future.set_exception(Overloaded("refused"))
+        rejected.release()
+        assert (await first, await second) == (10, 11)
+        await asyncio.sleep(0.03)
+        assert (follower.machine.head, follower.machine.is_late) == (head, True)
+        assert await members.read(follower, Ledger.total) == 11
+        assert not follower.machine.disputed_index
+
+
 @pytest.mark.parametrize("fault", ["crash", "power cut", "full disk", "rebuild", "transfer"])
 @replicated(Ledger)
 async def test_an_answered_command_survives(members: Members, fault: str) -> None:
     async with client_of(members) as client:
         leader, follower, _ = nodes = await members.roles()
-
-        def refuse(*_changes: object) -> NoReturn:
-            raise StorageFull("the disk is full")
-
         for node in nodes:
             node.stall(disk=False)
         assert [await client.call(Ledger.deposit, 1) for _ in range(3)] == [1, 2, 3]

@@ -11,7 +11,8 @@ member with frequent reads has no late entries, and its reads do not wait for th
 
 On a leader, an entry can be late only if its callers were answered at the commit
 (`Leadership.append`). Such an entry also counts as late while it is applied at once, so that a
-stale read on the leader still sees each acknowledged write.
+stale read on the leader still sees each acknowledged write. That read also waits for a slow
+`apply`, as long as the callers would have waited. It does not wait for disk space.
 
 A program can read its state machine directly, and the node does not notice that. So only a state
 machine with `PersistentStateMachine.allows_late_apply` has late entries.
@@ -61,6 +62,7 @@ class ApplyDelay:
         self._applier = applier
         self._machine = machine
         self._seconds = min(_DELAY_SECONDS, context.config.tick_interval)
+        self._proposal_timeout = context.config.proposal_timeout
         #: The late entries that the applier has not received yet, and the bytes of their data.
         self._entries: list[Entry] = []
         self._bytes = 0
@@ -68,6 +70,10 @@ class ApplyDelay:
         self._timer: asyncio.TimerHandle | None = None
         #: The last entry that was late.
         self._late_index = INVALID_INDEX
+        #: The last entry that was answered at its commit, and the time of the event loop until
+        #: which `catch_up` waits for it.
+        self._answered_index = INVALID_INDEX
+        self._answered_until = -math.inf
         #: Times of the event loop. Entries can be late from `_prompt_until` to `_next_batch`.
         self._prompt_until = -math.inf
         self._next_batch = -math.inf
@@ -101,7 +107,8 @@ class ApplyDelay:
     def on_answered(self, index: int) -> None:
         """Let `catch_up` wait for the committed entry `index`, whose callers have their results."""
         self._late_index = index
-        self._catch_up_until = asyncio.get_running_loop().time() + _CATCH_UP_SECONDS
+        self._answered_index = index
+        self._answered_until = asyncio.get_running_loop().time() + self._proposal_timeout
         if self._machine is not None:
             self._machine.is_late = True
 
@@ -149,7 +156,7 @@ class ApplyDelay:
             self._machine.is_late = self.is_late
 
     async def catch_up(self, timeout: float) -> None:
-        """Wait briefly until the late entries are applied, for at most half of `timeout` seconds.
+        """Wait until the late entries are applied, for at most half of `timeout` seconds.
 
         Raises:
             NodeStopped: the node has stopped.
@@ -157,10 +164,24 @@ class ApplyDelay:
         if not self.is_late:
             return
         self.on_wait()
-        seconds = min(self._catch_up_until - asyncio.get_running_loop().time(), timeout / 2)
-        if seconds > 0:
-            with suppress(DeadlineExceeded):
-                await self._state.wait_for_applied(self._late_index, timeout=seconds)
+        index = self._late_index
+        now = asyncio.get_running_loop().time
+        deadline = now() + timeout / 2
+        # The wait has steps, because the state machine can become unusable without an event.
+        seconds = math.inf
+        while seconds > _CATCH_UP_SECONDS and self._state.applied < index:
+            seconds = min(self._catch_up_limit(), deadline) - now()
+            if seconds > 0:
+                with suppress(DeadlineExceeded):
+                    step = min(seconds, _CATCH_UP_SECONDS)
+                    await self._state.wait_for_applied(index, timeout=step)
+
+    def _catch_up_limit(self) -> float:
+        """Return the time of the event loop at which `catch_up` stops waiting."""
+        is_usable = self._machine is None or self._machine.is_usable
+        if is_usable and self._state.applied < self._answered_index:
+            return self._answered_until
+        return self._catch_up_until
 
 
 def _ordinary_bytes(entries: list[Entry]) -> float:
