@@ -29,9 +29,10 @@ from typing import Final
 from raftify.errors import NotLeader, ProposalDropped
 from raftify.errors.debuggers import is_debugging
 from raftify.errors.reasons import ErrorReason
+from raftify.raft.config import Config
 from raftify.raft.node.apply.queries import Query, QueryHost
 from raftify.raft.node.apply.runner import StateMachineRunner
-from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.state import NodeState
 
 #: A pause of the event loop for this share of the election timeout can have caused an election.
 _PAUSE_SHARE: Final = 0.5
@@ -47,9 +48,15 @@ class OverlappedQuery:
     """
 
     def __init__(
-        self, context: NodeContext, runner: StateMachineRunner, host: QueryHost, query: Query
+        self,
+        state: NodeState,
+        config: Config,
+        runner: StateMachineRunner,
+        host: QueryHost,
+        query: Query,
     ) -> None:
-        self._context = context
+        self._state = state
+        self._config = config
         self._runner = runner
         self._host = host
         self._future, self._data = query
@@ -73,7 +80,7 @@ class OverlappedQuery:
             self._begin()
 
     def _begin(self) -> None:
-        state = self._context.state
+        state = self._state
         condition = self._runner.condition
         is_current = state.applied >= state.committed and condition.is_position_verified
         # A breakpoint in the query would stop the round, whose deadline no debugger prolongs.
@@ -92,7 +99,7 @@ class OverlappedQuery:
         """Count the time for which the event loop has paused during the attempt."""
         if self._last_tick is not None:
             now = self._loop.time()
-            due = self._last_tick + self._context.config.tick_interval
+            due = self._last_tick + self._config.tick_interval
             self._paused_seconds += max(now - due, 0)
             self._last_tick = now
 
@@ -141,12 +148,12 @@ class OverlappedQuery:
 
     def _may_have_frozen(self) -> bool:
         self.on_tick()  # after a pause, the messages can arrive before the tick
-        has_paused = self._paused_seconds >= _PAUSE_SHARE * self._context.config.election_timeout
+        has_paused = self._paused_seconds >= _PAUSE_SHARE * self._config.election_timeout
         return has_paused and self._runner.state_machine.lacks_isolation
 
     def _lost_leadership(self) -> ProposalDropped:
         return ProposalDropped(
-            f"{self._context.state.label} has frozen during the query, and lost its leadership: "
+            f"{self._state.label} has frozen during the query, and lost its leadership: "
             "read again later. The query can be the cause, so it was not sent to another member. "
             "With `subprocess=True`, a query cannot stop a member, and the client repeats it"
         )._with_reason(ErrorReason.RESPONSE_LOST)
