@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection
 from typing import Any
 
 from raftify.errors import ConfigError, RaftifyError, is_retryable
-from raftify.errors.arguments import check_bool, seconds, short_repr
+from raftify.errors.arguments import check_bool, check_plain_function, seconds, short_repr
 from raftify.raft.api.arguments import check_term
 from raftify.raft.client.payloads import payload
 from raftify.raft.node.node import RaftNode
@@ -46,18 +46,21 @@ class Leadership:
             use_reserve: the entry may exceed the storage quota, up to an eighth of
                 `Config.storage_reserve_bytes`. Use it for entries that do not enlarge the state,
                 so that users can delete data when the storage is full.
-            on_commit: is called on the event loop when the entry is committed, before `apply` and
-                in the order of the log. It is not called if the future is done by then. If the
-                outcome of `apply` is known already, it can answer the callers, and return True. The
-                entry can then be late (`PersistentStateMachine.allows_late_apply`), and so can the
-                future. Later reads see the entry, but `Raft.request` does not wait for it.
+            on_commit: a function without arguments. It is called on the event loop when the entry
+                is committed, before `apply` and in the order of the log. It is not called if the
+                future is done by then. If it knows the outcome of `apply`, it can set the result of
+                the future that your `Service` has returned, and return True. Otherwise it returns
+                False. An exception or another value is logged, and counts as False. After True,
+                later reads see the entry, but `Raft.request` does not wait until it is applied.
+                `apply` must accept such an entry: the node logs an error if it raises RejectEntry,
+                but cannot take the answer back.
 
         Raises:
             ConfigError: an argument is invalid.
         """
         header = RESERVE_HEADER if check_bool("use_reserve", use_reserve) else LEADER_HEADER
-        if on_commit is not None and not callable(on_commit):
-            raise ConfigError(f"on_commit must be a function, not {short_repr(on_commit)}")
+        if on_commit is not None:
+            check_plain_function(on_commit)
         loop = self._node.state.check_loop()
         queue = self._node.context.queue
         future = queue.put_proposal(header + payload(data), loop, float("inf"), self.term)
@@ -169,7 +172,8 @@ class ServiceCalls:
         Provisional: a minor release can change this method.
 
         A follower forwards the request like a proposal, and waits until it has applied all entries
-        that the leader had applied with the result.
+        that the leader had applied with the result. These lack an entry that the service has
+        answered at its commit (`Leadership.append`).
 
         Args:
             timeout: seconds; by default `Config.proposal_timeout`.
