@@ -75,6 +75,8 @@ _MAP: Final = re.compile(rb"\w+-\w+ (\S+) \w+ (\w+):(\w+) (\d+).*\n((?:[A-Z].*\n
 _FIELD: Final = re.compile(rb"^(Pss|Private_Dirty|Anonymous|Swap|SwapPss): +(\d+)", re.MULTILINE)
 #: The device of a tmpfs in /proc/self/mountinfo.
 _TMPFS: Final = re.compile(rb"^\d+ \d+ (\d+):(\d+) .* - tmpfs ", re.MULTILINE)
+#: The device of an anonymous shared map in /proc/PID/maps, as two hexadecimal numbers.
+_ANONYMOUS_SHARED: Final = re.compile(rb" (\w+):(\w+) \d+ +/dev/zero \(deleted\)$", re.MULTILINE)
 
 #: The device and the inode of a file.
 _FileId = tuple[int, int]
@@ -285,10 +287,11 @@ def _memory_devices() -> set[int]:
     """Return the devices whose files are in memory."""
     mounts = _TMPFS.findall(_read("/proc/self/mountinfo"))
     devices = {os.makedev(int(major), int(minor)) for major, minor in mounts}
-    if hasattr(os, "memfd_create"):
-        # Its device is not mounted. It also has the anonymous shared memory, and that of System V.
-        with suppress(OSError), os.fdopen(os.memfd_create("raftify"), "rb") as file:
-            devices.add(os.fstat(file.fileno()).st_dev)
+    # Anonymous shared memory, memfd and System V have one device, which is not mounted. A map shows
+    # it. A memfd would do so, too, but the CPython of conda-forge lacks `os.memfd_create`.
+    with suppress(OSError), mmap.mmap(-1, mmap.PAGESIZE):
+        shared = _ANONYMOUS_SHARED.findall(_read("/proc/self/maps"))
+        devices |= {os.makedev(int(major, 16), int(minor, 16)) for major, minor in shared}
     return devices
 
 
