@@ -21,6 +21,7 @@ import pytest
 from examples.support.children import LINE_BYTES, TOP
 from raftify.concurrency.processes.subprocesses import subprocess_environment
 from tests.support.forked_python import PYTHON
+from tests.support.linux import pidfd_open
 from tests.support.ports import free_address
 
 needs_proc = pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="needs /proc")
@@ -110,7 +111,7 @@ async def wait_for_exit(pids: list[int], *, timeout: float) -> None:
     async with asyncio.timeout(timeout):
         for pid in pids:
             try:
-                descriptor = os.pidfd_open(pid)
+                descriptor = pidfd_open(pid)
             except ProcessLookupError:
                 continue
             exited = asyncio.Event()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import runpy
 import shlex
 import shutil
 import signal
@@ -16,6 +17,8 @@ from string import Template
 
 UNIT = Path("/etc/systemd/system/raftify.service")
 PID = Path("/etc/raftify.pid")
+#: This program runs without the import path of the tests.
+pidfd_open = runpy.run_path(str(Path(__file__).parents[2] / "support/linux.py"))["pidfd_open"]
 
 
 def read_unit(path: Path = UNIT) -> dict[str, list[str]]:
@@ -28,7 +31,7 @@ def read_unit(path: Path = UNIT) -> dict[str, list[str]]:
 
 def has_ended(timeout: float = 0) -> bool:
     with suppress(FileNotFoundError, ProcessLookupError):
-        return bool(select([os.pidfd_open(int(PID.read_text()))], [], [], timeout)[0])
+        return bool(select([pidfd_open(int(PID.read_text()))], [], [], timeout)[0])
     return True
 
 

@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Callable
 
 from raftify.objects.processes.memory import MemoryGuard, _size
+from tests.support.linux import memfd_create
 
 MIB = 1 << 20
 BUDGET = 32 * MIB
@@ -38,7 +39,7 @@ def named_map() -> object:
 
 
 def written_memfd() -> int:
-    file = os.memfd_create("test")
+    file = memfd_create("test")
     for _ in range(SIZE // MIB):
         os.write(file, bytes(MIB))
     return file
@@ -125,7 +126,7 @@ def run_child(code: Callable[[], object]) -> str:
 if __name__ == "__main__":
     imported = mmap.mmap(-1, SIZE, flags=mmap.MAP_PRIVATE)
     write(imported)
-    done = os.memfd_create("done")
+    done = memfd_create("done")
     opened = list[str]()
     sys.addaudithook(lambda event, args: opened.append(str(args[0])) if event == "open" else None)
     for line in sys.stdin:

@@ -34,6 +34,7 @@ from random import Random
 from examples.support.children import serve_commands
 from tests.robustness.chaos.power.file_system import Mount
 from tests.robustness.chaos.power.model import LOSSES, os_error
+from tests.support.linux import pidfd_open, pidfd_send_signal
 
 
 @dataclass
@@ -82,7 +83,7 @@ class Disks:
             pattern: only the steps whose descriptions contain this regular expression count.
             skip: the number of such steps that still succeed.
         """
-        processes = {path: os.pidfd_open(pid) for path, pid in pids.items()}
+        processes = {path: pidfd_open(pid) for path, pid in pids.items()}
         with self._lock:
             self._cut = _Cut(processes, disk, re.compile(pattern), skip)
 
@@ -123,7 +124,7 @@ class Disks:
         cut.step = step
         for path, process in cut.processes.items():
             with suppress(ProcessLookupError):
-                signal.pidfd_send_signal(process, signal.SIGKILL)
+                pidfd_send_signal(process, signal.SIGKILL)
             os.close(process)
             self._without_power.add(path)
 
