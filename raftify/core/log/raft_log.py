@@ -103,9 +103,11 @@ class RaftLog:
 
     def last_index(self) -> int:
         """Return the index of the last entry, or of the snapshot if there are no entries."""
-        # `offset` follows the last stored entry or the snapshot, so the storage need not be asked.
         unstable = self.unstable
-        return unstable.offset + len(unstable.entries) - 1
+        if unstable.entries:
+            return unstable.offset + len(unstable.entries) - 1
+        snapshot = unstable.snapshot
+        return self.store.last_index() if snapshot is None else snapshot.metadata.index
 
     def term(self, index: int) -> int:
         """Return the term of the entry at `index`, or 0 if the index is outside of the log.
@@ -115,9 +117,9 @@ class RaftLog:
         """
         unstable = self.unstable
         position = index - unstable.offset
-        if position >= 0:
-            return unstable.entries[position].term if position < len(unstable.entries) else 0
-        if index < self.first_index() - 1:
+        if 0 <= position < len(unstable.entries):
+            return unstable.entries[position].term
+        if index < self.first_index() - 1 or index > self.last_index():
             return 0
         term = unstable.maybe_term(index)
         return self.store.term(index) if term is None else term
