@@ -68,7 +68,7 @@ def test_writes_take_effect_during_steps(monkeypatch: pytest.MonkeyPatch) -> Non
     async def scenario(cluster: SimulatedCluster[Tally]) -> None:
         await cluster.start(3)
         leader = await cluster.leader()
-        for number in range(200):
+        for number in range(600):
             await leader.raft.propose(b"%d" % number)
 
     simulate(scenario, machine=Tally, config=Config(snapshot_entries=20))
