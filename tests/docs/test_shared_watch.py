@@ -47,6 +47,7 @@ class WebClient(SimulatedClient[Any]):
 @pytest.fixture(autouse=True)
 def _restore_modules(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(booking, "theater", booking.theater)
+    monkeypatch.setattr(booking, "watching", asyncio.Event())
     yield
     assert not guide.browsers
     assert not booking.browsers
@@ -147,3 +148,25 @@ async def test_the_example_sends_all_seats_and_then_their_changes(members: Membe
         await node.stop()
         for browser in browsers:  # the page shows that it has no connection
             assert await anext(browser, None) is None
+        assert await anext(booking.events(), None) is None
+
+
+@replicated(Theater, size=1)
+async def test_the_example_keeps_a_browser_that_connects_before_its_watch(
+    members: Members, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client: Any = WebClient(Theater, members.cluster)
+    watch = client.watch
+
+    async def slow_watch(*arguments: object, **options: object) -> object:
+        await asyncio.sleep(2)
+        return await watch(*arguments, **options)
+
+    monkeypatch.setattr(client, "watch", slow_watch)
+    booking.theater = client
+    async with booking.lifespan(booking.app):
+        browser: Any = booking.events()
+        assert await next_of(browser) == [*range(1, SEATS + 1)]
+        await client.call(Theater.reserve, 2, "ann")
+        assert await next_of(browser) == [2]
+        await browser.aclose()
