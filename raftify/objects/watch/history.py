@@ -301,7 +301,8 @@ class ChangeHistory:
                 after = pending[0].revision
                 if pending[0].transactions or (after > reported and self._loop.time() >= due):
                     yield pending.pop()
-                    reported, due = after, self._loop.time() + _PROGRESS_SECONDS
+                    reported = after
+                    due = self._loop.time() + _PROGRESS_SECONDS
                 if after < head.revision:
                     continue
                 with suppress(TimeoutError):

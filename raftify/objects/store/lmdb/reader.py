@@ -215,7 +215,8 @@ class LmdbReader:
 
     def close(self) -> None:
         with self._lock:
-            opened, self._open = self._open, None
+            opened = self._open
+            self._open = None
             if opened is not None:
                 opened[1].abort()
 
