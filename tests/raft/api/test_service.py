@@ -283,7 +283,7 @@ async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
     for data, use_reserve in ((text, False), (b"", text)):
         with pytest.raises(ConfigError):
             await leadership.append(data, use_reserve=use_reserve)
-    for on_commit in (text, asyncio.sleep):
+    for on_commit in (text, cast("Any", asyncio.sleep)):
         with pytest.raises(ConfigError, match="expected a function without `async`"):
             await leadership.append(b"", on_commit=on_commit)
 
