@@ -307,6 +307,16 @@ class Membership:
             and node_id not in self.reserved_ids.values()
         )
 
+    def other_ids_of(self, node_id: int) -> list[int]:
+        """Return the other ids of this member's machine. It gets a new id after a lost disk."""
+        if (peer := self.peers.get(node_id)) is None:
+            return []
+        return [
+            other.node_id
+            for other in self.peers.values()
+            if other.machine_name == peer.machine_name and other.node_id != node_id
+        ]
+
     def address_of(self, node_id: int) -> str:
         """Return the address of `node_id`, or an empty string if it is unknown."""
         peer = self.peers.get(node_id)

@@ -81,11 +81,7 @@ class JoiningMembers:
             peer = membership.peers.get(node_id)
             if peer is None or not peer.is_joining:
                 continue
-            earlier = [
-                other.node_id
-                for other in membership.peers.values()
-                if other.machine_name == peer.machine_name and other.node_id != node_id
-            ]
+            earlier = membership.other_ids_of(node_id)
             active = next(filter(self._has_contact, earlier), None)
             if active is not None:
                 work = self._remove(peer, active)

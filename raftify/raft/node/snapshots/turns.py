@@ -27,7 +27,7 @@ Invariants:
 - A leader grants one turn at a time, in the order in which the members began to ask.
 - A turn ends after 30 s without a renewal, and at the latest after `Config.snapshot_timeout`. So a
   crashed or hanging member only delays the other members. Its snapshot is not cancelled here.
-  A turn also ends when its member requests the leader's snapshot.
+  A turn also ends when its member requests the leader's snapshot, or joins with a new disk.
 - Turns are not stored in the log. A new leader grants none in its first second, so that the member
   whose snapshot is running can ask first. Turns that overlap cost time, but never correctness.
 """
@@ -119,9 +119,7 @@ class SnapshotTurns:
         A turn ends after `Config.snapshot_timeout`, because the `snapshot` method can hang.
         """
         now = asyncio.get_running_loop().time()
-        if (holder := self._raw.progress(self._holder)) and holder.pending_request_snapshot:
-            # The holder's state is wrong. It cannot catch up and return its turn before it has this
-            # node's snapshot, which needs the turn.
+        if self._holder_needs_snapshot():
             self._held_until = 0.0
         if node_id == self._holder and now < min(self._held_until, self._turn_end):
             self._held_until = now + _TURN_SECONDS
@@ -141,6 +139,17 @@ class SnapshotTurns:
         self._turn_end = now + self._max_turn
         self._held_until = now + _TURN_SECONDS
         return True
+
+    def _holder_needs_snapshot(self) -> bool:
+        """Return True if the holder's machine waits for this node's snapshot, which needs the turn.
+
+        Either its state is wrong, or it has lost its disk and has joined under a later id.
+        """
+        progress = self._raw.progress(self._holder)
+        if progress is not None and progress.pending_request_snapshot:
+            return True
+        other_ids = self._state.membership.other_ids_of(self._holder)
+        return any(other_id > self._holder for other_id in other_ids)
 
     # -- on the member that takes a snapshot ------------------------------------------------
 

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from raftify.errors import RaftifyError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.lifecycle import add_machines, start
 from tests.support.machines import Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated
 
@@ -95,6 +96,31 @@ async def test_an_absent_member_loses_its_turn(cluster: SimulatedCluster) -> Non
     SlowSnapshots.running.clear()
     await writing
     assert min(snapshots([leader, other])) > 20
+
+
+@with_slow_snapshots(size=0, snapshot_entries=0)
+async def test_a_replaced_machine_does_not_wait_for_its_own_turn(
+    cluster: SimulatedCluster[Any],
+) -> None:
+    """It has lost its disk during a snapshot. The leader needs the turn to send it the state."""
+    await start(*add_machines(cluster))
+    leader = await cluster.leader()
+    await leader.raft.propose(b"x")
+    for node in cluster.running():
+        await node.raft.make_snapshot()
+    await leader.raft.propose(b"x")
+    await cluster.converge()
+    leader = await cluster.leader()
+    replaced = next(node for node in cluster.running() if node is not leader)
+    taking = asyncio.create_task(replaced.raft.make_snapshot())
+    while replaced.machine not in SlowSnapshots.running:  # noqa: ASYNC110 - there is no event
+        await asyncio.sleep(0.1)
+    taking.cancel()
+    replaced.wipe()
+    SlowSnapshots.running.clear()
+    began = asyncio.get_running_loop().time()
+    await start(replaced)
+    assert asyncio.get_running_loop().time() - began < 3 * PAUSE
 
 
 @with_slow_snapshots(snapshot_entries=5)
