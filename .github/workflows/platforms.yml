@@ -1,4 +1,4 @@
-# The supported systems and Python versions; see docs/installation.md. Nothing is published.
+# The supported systems and Python versions; see docs/guides/installation.md. Nothing is published.
 name: platforms
 
 on:

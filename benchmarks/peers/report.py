@@ -28,7 +28,7 @@ from benchmarks.results import Table, format_number
 from examples.support.children import TOP
 
 PUBLISHED = Path(__file__).with_name("published.json")
-PAGES = (TOP / "README.md", TOP / "docs/operations/performance.md")
+PAGES = (TOP / "README.md", TOP / "docs/explanation/performance.md")
 PLOT = TOP / "docs/images/latency.svg"
 _BLOCK = re.compile(r"(<!-- benchmark: ([\w ]+) -->\n).*?(<!-- end -->)", re.DOTALL)
 

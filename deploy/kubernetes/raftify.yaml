@@ -1,4 +1,4 @@
-# Three nodes. docs/operations/deployment.md describes the image and the secret.
+# Three nodes. docs/guides/operations/deployment.md describes the image and the secret.
 apiVersion: v1
 kind: Service
 metadata:
@@ -133,7 +133,7 @@ spec:
           # No CPU limit: a throttled leader causes elections.
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # Above the largest memory use with the default limits; see docs/operations/memory.md.
+            # Above the largest memory use with the default limits; see docs/explanation/memory.md.
             limits: {memory: 4Gi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -129,7 +129,8 @@ def add_connection(parser: argparse.ArgumentParser, *, timeout: float) -> None:
         "--cluster-id", default="", metavar="ID", help="reject nodes of any other cluster"
     )
     tls = parser.add_argument_group(
-        "secret or certificates", "for clusters that use them; see docs/operations/security.md"
+        "secret or certificates",
+        "for clusters that use them; see docs/guides/operations/security.md",
     )
     add_secret_file(tls)
     tls.add_argument(

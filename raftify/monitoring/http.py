@@ -26,7 +26,8 @@ async def serve_http(
     """Serve /healthz, /readyz and, with the extra `prometheus`, /metrics inside the block.
 
     Enter it before the block of the node, so that it also responds during the start. The port has
-    no TLS and no authentication. Cancelling the block closes it. See docs/operations/monitoring.md.
+    no TLS and no authentication. Cancelling the block closes it. See
+    docs/guides/operations/monitoring.md.
 
     Args:
         node: a `Raft`, a `Node` or the result of `serve`.

@@ -1,8 +1,8 @@
 """The program of `make soak`: runs all long checks in parts, and publishes their results.
 
 It skips the parts that have passed with the same code, so the same command resumes a run. An
-interrupt loses only the running part. The results are in docs/testing/results.json and on the page
-docs/testing/guarantees.md: commit both. The logs are in build/soak.
+interrupt loses only the running part. The results are in docs/internals/evidence/results.json and
+on the page docs/explanation/guarantees.md: commit both. The logs are in build/soak.
 
 The exit code is 0 if all selected parts have passed, 1 if one has failed, and 3 if some are open.
 """

@@ -61,7 +61,7 @@ _SIMULATION = r"^\d+ seeds|^faults: \d+|^failed seeds: .*"
 _CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^lost writes: \d+|^linearizable: \w+|[\d,]+ power cuts|[\d,]+ flipped bits"  # noqa: E501 - one pattern
 
 #: The tests run the snippets of these pages. The other folders of `docs` have the results.
-_PAGES = ("coordination", "extending", "objects", "operations", "reference", "state-machines")
+_PAGES = ("guides", "reference", "tutorials")
 _SUITES = (
     *("raftify", "Makefile", "tests", "examples", "benchmarks", "scripts", "deploy", "README.md"),
     *(f"docs/{folder}" for folder in _PAGES),
@@ -135,7 +135,7 @@ PARTS = (
          'make test-external WHAT=etcd_clients ARGS="--with-kubernetes -k kubernetes"',
          _EXTERNAL, _PYTEST),
     Part("operations", 13, "make test-external WHAT=operations",
-         (*_EXTERNAL, "deploy", "scripts/generate", "docs/operations"), _PYTEST),
+         (*_EXTERNAL, "deploy", "scripts/generate", "docs/guides"), _PYTEST),
     *(Part(f"platforms/{cell}", 9, f"scripts/matrix.sh {cell}", _SUITES, _PYTEST)
       for cell in ("3.11-lowest", "3.12", "3.13", "3.14-newest")),
     # Not through make, which replaces each exit code by 2.

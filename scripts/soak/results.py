@@ -12,8 +12,8 @@ from typing import Literal
 
 from scripts.soak.parts import Part
 
-RESULTS = "docs/testing/results.json"
-PAGE = "docs/testing/guarantees.md"
+RESULTS = "docs/internals/evidence/results.json"
+PAGE = "docs/explanation/guarantees.md"
 
 Outcome = Literal["passed", "failed", "unfinished"]
 

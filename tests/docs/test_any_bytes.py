@@ -51,7 +51,7 @@ def entries() -> Iterator[bytes]:
 def documented() -> Iterator[Any]:
     """Yield the state machine classes of all pages. The guides continue the tutorial."""
     names: dict[str, Any] = {"__name__": __name__}
-    tutorial = TOP / "docs/state-machines/tutorial.md"
+    tutorial = TOP / "docs/tutorials/state-machines.md"
     for page in [TOP / "README.md", tutorial, *sorted({*TOP.glob("docs/**/*.md")} - {tutorial})]:
         text = page.read_text(encoding="utf-8")
         for snippet in re.findall(r"^```python.*?\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):

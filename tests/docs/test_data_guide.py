@@ -1,4 +1,4 @@
-"""The commands of docs/operations/data.md print what the page shows."""
+"""The commands of docs/guides/operations/data.md print what the page shows."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.support.pages import DOCS, snippets
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
-PAGE = DOCS / "operations/data.md"
+PAGE = DOCS / "guides/operations/data.md"
 #: A command, and its output up to the next command.
 COMMAND = re.compile(r"^\$ (.*)\n((?:[^$`].*\n)*)", re.MULTILINE)
 QUESTION = "Store this value? Type yes to continue:\nyes\n"

@@ -1,4 +1,4 @@
-"""Real processes start and stop as docs/operations/deployment.md describes."""
+"""Real processes start and stop as docs/guides/operations/deployment.md describes."""
 
 from __future__ import annotations
 
@@ -137,9 +137,11 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
     """With two addresses, the node waits for the other one."""
     machine = SNIPPET.findall(
-        (TOP / "docs/state-machines/tutorial.md").read_text(encoding="utf-8")
+        (TOP / "docs/tutorials/state-machines.md").read_text(encoding="utf-8")
     )[0]
-    server = SNIPPET.findall((TOP / "docs/operations/deployment.md").read_text(encoding="utf-8"))[0]
+    server = SNIPPET.findall(
+        (TOP / "docs/guides/operations/deployment.md").read_text(encoding="utf-8")
+    )[0]
     cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
     server = re.sub(r"cluster=\[.*\]", f"cluster={cluster}", server)
     server = server.replace("10.0.0.1:7171", cluster[0]).replace("/var/lib/myapp", str(tmp_path))

@@ -1,6 +1,6 @@
 """All Python snippets in docs/ can be executed, page by page and in order.
 
-The first and the last snippet of docs/state-machines/tutorial.md are executed before each page.
+The first and the last snippet of docs/tutorials/state-machines.md are executed before each page.
 They define a state machine, and `start`, which starts a node on an in-memory network. Snippets
 after a line `<!-- shape -->` are not executed, but must be valid Python.
 
@@ -62,7 +62,7 @@ async def test_the_snippets_run_in_order(
     page: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    first = snippets(DOCS / "state-machines/tutorial.md")[::3]
+    first = snippets(DOCS / "tutorials/state-machines.md")[::3]
     own = snippets(page)
     namespace: dict[str, Any] = {"__name__": "guide"}
     async with AsyncExitStack() as stack:

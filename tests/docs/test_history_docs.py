@@ -1,4 +1,4 @@
-"""Runs the code examples of docs/testing/linearizability.md in order."""
+"""Runs the code examples of docs/guides/state-machines/linearizability.md in order."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "testing" / "linearizability.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/guides/state-machines/linearizability.md"
 
 
 async def test_examples_run_and_print_the_documented_output(

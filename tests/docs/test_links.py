@@ -33,7 +33,7 @@ def test_the_threat_model_names_existing_tests() -> None:
 
 
 def test_the_guarantees_name_existing_invariants_and_tests() -> None:
-    page = (ROOT / "docs/testing/guarantees.md").read_text()
+    page = (ROOT / "docs/explanation/guarantees.md").read_text()
     tables = re.findall(r"(?m)^\| Promise \|.*\n.*\n((?:\|.*\n)+)", page)
     promises = [row.split(" | ") for table in tables for row in table.splitlines()]
     assert len(promises) > 20

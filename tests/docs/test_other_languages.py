@@ -22,7 +22,7 @@ from raftify.raft.wire.raft_service_pb2 import ProposeRequest
 from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.ports import free_address
 
-PAGE = (TOP / "docs/state-machines/other-languages.md").read_text(encoding="utf-8")
+PAGE = (TOP / "docs/guides/state-machines/other-languages.md").read_text(encoding="utf-8")
 
 
 def run_without_raftify(arguments: str, folder: Path) -> str:

@@ -91,7 +91,7 @@ def messages(node: ast.AST) -> Iterator[str]:
 
 
 def test_troubleshooting_quotes_real_messages() -> None:
-    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
+    page = (ROOT / "docs/guides/operations/troubleshooting.md").read_text()
     cells = re.findall(r"(?m)^\| (`[^`]+`(?:, `[^`]+`)*) \|", page)
     quoted = re.findall(r"`([^`]+)`", " ".join(cells))
     real = "\n".join(text for path in SOURCES for text in messages(tree_of(path)))
@@ -133,7 +133,7 @@ def test_install_commands_use_the_checkout_and_existing_extras() -> None:
     """raftify is not on PyPI yet."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = set(project["optional-dependencies"])
-    listed = re.findall(r"(?m)^\| `(\w+)`", (ROOT / "docs/installation.md").read_text())
+    listed = re.findall(r"(?m)^\| `(\w+)`", (ROOT / "docs/guides/installation.md").read_text())
     assert set(listed) == extras - {"bench", "dev", "docs", "fuzz"}
     for page in PAGES:
         text = page.read_text()

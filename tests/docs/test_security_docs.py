@@ -1,4 +1,4 @@
-"""The commands and the code in docs/operations/security.md work."""
+"""The commands and the code in docs/guides/operations/security.md work."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/operations/security.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/guides/operations/security.md"
 
 
 def snippet(language: str) -> str:

@@ -25,7 +25,7 @@ BROWSERS = MAX_STREAMS_PER_MEMBER + 50
 def load_guide() -> Any:
     """Return one module with the code of the page."""
     module = sys.modules["guide_for_web_services"] = ModuleType("guide_for_web_services")
-    page = (DOCS / "objects/services.md").read_text(encoding="utf-8")
+    page = (DOCS / "guides/programs/web-services.md").read_text(encoding="utf-8")
     for _, code in SNIPPET.findall(page):
         exec(compile(code, "services.md", "exec", dont_inherit=True), vars(module))
     return module

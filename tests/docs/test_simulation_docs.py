@@ -1,4 +1,4 @@
-"""The examples of docs/testing/simulation.md work as described."""
+"""The examples of docs/guides/state-machines/simulation.md work as described."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from raftify.testing.simulation import InvariantFailure
 
-PAGE = Path(__file__).resolve().parents[2] / "docs" / "testing" / "simulation.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/guides/state-machines/simulation.md"
 
 
 def snippets() -> list[str]:

@@ -16,7 +16,7 @@ from tests.support.machines import Tally
 from tests.support.nested_pytest import run_suites
 from tests.support.ports import free_address
 
-DOCS = Path(__file__).resolve().parents[2] / "docs/extending"
+DOCS = Path(__file__).resolve().parents[2] / "docs/guides/extending"
 
 pytestmark = pytest.mark.timeout(200)
 
@@ -45,7 +45,7 @@ def test_examples_of_the_storage_guide(tmp_path: Path, monkeypatch: pytest.Monke
 
 @pytest.mark.long
 def test_examples_of_conformance_suites_pass(tmp_path: Path) -> None:
-    found = snippets("storage.md") + snippets("../state-machines/index.md")
+    found = snippets("storage.md") + snippets("../../reference/state-machines.md")
     titled = {title: code for title, code in found if title}
     assert len(titled) == 2
     for title, code in titled.items():

@@ -45,10 +45,10 @@ def snippets(page: Path) -> list[str]:
 def program(page: Path) -> str:
     """Return a module whose main function contains the page's code."""
     first = (
-        [] if page.name in INDEPENDENT else snippets(TOP / "docs/state-machines/tutorial.md")[::3]
+        [] if page.name in INDEPENDENT else snippets(TOP / "docs/tutorials/state-machines.md")[::3]
     )
     if page.name == "testing.md":
-        first = snippets(DOCS / "objects/services.md")
+        first = snippets(DOCS / "guides/programs/web-services.md")
     definitions = DEFINITIONS.get(page.name, "")
     if page.parent.name == "coordination" and page.name in COORDINATION_PAGES:
         definitions = COORDINATION_DEFINITIONS

@@ -36,7 +36,7 @@ def test_the_second_start_continues_with_the_data(
 
 
 def test_the_tutorial_has_the_same_code() -> None:
-    page = (TOP / "docs/state-machines/tutorial.md").read_text(encoding="utf-8")
+    page = (TOP / "docs/tutorials/state-machines.md").read_text(encoding="utf-8")
     classes, start, *_ = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert classes[classes.index("@dataclass") :] in PROGRAM
     assert indent(start[start.index("async with") :], "    ") in PROGRAM

@@ -67,6 +67,6 @@ async def test_invalid_arguments(tmp_path: Path) -> None:
 
 
 def test_the_package_exports_the_errors_of_the_guide() -> None:
-    words = re.findall(r"`(\w+)`", (TOP / "docs/objects/index.md").read_text())
+    words = re.findall(r"`(\w+)`", (TOP / "docs/reference/objects/classes.md").read_text())
     named = {w for w in words if getattr(vars(errors).get(w), "__module__", "") == errors.__name__}
     assert named <= {*raftify.__all__}

@@ -278,7 +278,7 @@ def test_the_example_of_the_guide(
 ) -> None:
     monkeypatch.chdir(backup.parent)
     monkeypatch.setitem(sys.modules, "shop", sys.modules[__name__])
-    page = (DOCS / "operations/backup.md").read_text(encoding="utf-8")
+    page = (DOCS / "guides/operations/backup.md").read_text(encoding="utf-8")
     for _, code in SNIPPET.findall(page):
         exec(code, {})
     assert f"```text\n{capsys.readouterr().out}```" in page

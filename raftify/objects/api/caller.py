@@ -404,7 +404,7 @@ class StateCaller(Generic[S]):
             ShapeMismatch: the cluster has converted a selected field for a later release.
             Overloaded: during the iteration. Each member has 200 watches of this client, or too
                 many of all clients, or has had no room for its responses for several seconds.
-                To serve many browsers, share one watch; see docs/objects/services.md.
+                To serve many browsers, share one watch; see docs/guides/programs/web-services.md.
         """
         low, high = watched_keys(
             self._definition, table, key=key, prefix=prefix, start=start, stop=stop

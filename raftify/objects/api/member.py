@@ -250,7 +250,7 @@ class MemberService:
                 await asyncio.sleep(_ADVICE_INTERVAL)
             self._logger.warning(
                 "%s runs on threads, so a bug in it can stop several members. %s; see "
-                "docs/objects/bugs.md. Later starts do not log this",
+                "docs/guides/programs/bugs.md. Later starts do not log this",
                 self._definition.name, _ISOLATION_ADVICE,
             )  # fmt: skip
 

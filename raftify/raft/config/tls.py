@@ -70,8 +70,8 @@ class TlsConfig:
 
     The other settings are for certificates of your own authority. Both sides of a connection show a
     certificate and verify the other one with `ca_cert`. The DNS names in a certificate decide its
-    role; see docs/operations/security.md. The certificate of a node must also contain the host name
-    or IP address at which it is called, unless `server_name_override` is set.
+    role; see docs/guides/operations/security.md. The certificate of a node must also contain the
+    host name or IP address at which it is called, unless `server_name_override` is set.
 
     The files can be replaced while the program runs; new connections use the new ones. `Config`
     checks all settings and files when it is created. Relative paths refer to the working directory
@@ -173,7 +173,9 @@ class TlsConfig:
             problem = "without admin_names, client certificates can administer the cluster"
         elif not (problem := self._overlap()):
             return ""
-        return f"the settings do not separate roles: {problem}. See docs/operations/security.md"
+        return (
+            f"the settings do not separate roles: {problem}. See docs/guides/operations/security.md"
+        )
 
     def _overlap(self) -> str:
         """Describe a name that also matches a role with more rights; "" if there is none."""

@@ -1,4 +1,6 @@
-"""Deterministic simulation of a cluster in virtual time. See docs/testing/simulation.md.
+"""Deterministic simulation of a cluster in virtual time.
+
+See docs/guides/state-machines/simulation.md.
 
 Provisional: a minor release can change this module.
 """

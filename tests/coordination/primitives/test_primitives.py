@@ -798,7 +798,7 @@ async def test_each_parameter_rejects_invalid_values(cluster: Any, probe: Probe)
 @connected
 async def test_the_periodic_job_of_the_guide(cluster: Cluster, probe: Probe, repeat: bool) -> None:
     names: dict[str, Any] = {"cluster": cluster, "Lease": Lease, "asyncio": asyncio}
-    page = snippets(DOCS / "coordination/elections.md")
+    page = snippets(DOCS / "guides/coordination/elections.md")
     exec(next(code for _, code in page if "periodically" in code.co_names), names)
     names["time"], periods = SimpleNamespace(time=lambda: probe.world.now), []
 
@@ -821,7 +821,7 @@ async def test_the_periodic_job_of_the_guide_continues_after_a_wrong_clock(
     cluster: Cluster, probe: Probe
 ) -> None:
     names: dict[str, Any] = {"cluster": cluster, "Lease": Lease, "asyncio": asyncio}
-    page = snippets(DOCS / "coordination/elections.md")
+    page = snippets(DOCS / "guides/coordination/elections.md")
     exec(next(code for _, code in page if "periodically" in code.co_names), names)
     periods: list[int] = []
     # The clock is corrected during the first job.

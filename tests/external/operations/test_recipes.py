@@ -28,7 +28,7 @@ INSTRUCTIONS = re.findall(
     (DEPLOY / "container/Containerfile").read_text().replace("\\\n", ""),
     re.MULTILINE,
 )
-GUIDE = (ROOT / "docs/operations/deployment.md").read_text()
+GUIDE = (ROOT / "docs/guides/operations/deployment.md").read_text()
 IMAGE = dict(INSTRUCTIONS)
 STOP = signal.Signals[IMAGE["STOPSIGNAL"]]
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

@@ -1,4 +1,4 @@
-"""Checks the memory limit of docs/operations/memory.md: a client attacks three members with TLS."""
+"""Checks the limit of docs/explanation/memory.md: a client attacks three members with TLS."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.support.network.etcd_stub import stub
 from tests.support.ports import free_address
 from tests.support.programs import end, program
 
-GUIDE = Path(__file__).parents[3] / "docs" / "operations" / "memory.md"
+GUIDE = Path(__file__).parents[3] / "docs/explanation/memory.md"
 #: Seconds for a call of the regular client. The attacker can cause an election on a busy machine.
 _PATIENCE = 30.0
 #: MiB above which a member is killed, to protect the machine.

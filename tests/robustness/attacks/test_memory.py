@@ -1,4 +1,4 @@
-"""The formula in docs/operations/memory.md. For longer runs see `memory.py`."""
+"""The formula in docs/explanation/memory.md. For longer runs see `memory.py`."""
 
 from __future__ import annotations
 

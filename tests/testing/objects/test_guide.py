@@ -1,4 +1,4 @@
-"""The tests in docs/objects/testing.md fit the service of services.md."""
+"""The tests in docs/guides/objects/testing.md fit the service of services.md."""
 
 from __future__ import annotations
 

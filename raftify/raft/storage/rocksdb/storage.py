@@ -39,8 +39,8 @@ class RocksDbStorage(RecordStorage):
     """Stores the log of one node in a RocksDB database, and its snapshots in files beside it.
 
     Each node needs its own directory. Every write is one synced RocksDB write batch, also with
-    `must_sync` False. The records are the same as those of LmdbStorage. docs/extending/storage.md
-    compares the two.
+    `must_sync` False. The records are the same as those of LmdbStorage.
+    docs/guides/extending/storage.md compares the two.
     """
 
     @classmethod

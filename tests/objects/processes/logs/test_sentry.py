@@ -81,7 +81,7 @@ async def test_each_bug_is_one_event_with_its_source(
 
 @pytest.mark.long
 async def test_the_example_of_the_guide_has_its_output(tmp_path: Path) -> None:
-    page = (DOCS / "objects/bugs.md").read_text(encoding="utf-8")
+    page = (DOCS / "guides/programs/bugs.md").read_text(encoding="utf-8")
     code = SNIPPET.findall(page)[0][1].replace("127.0.0.1:7171", free_address())
     (tmp_path / "shop.py").write_text(code)
     async with program("shop.py", cwd=tmp_path) as process:
@@ -92,7 +92,7 @@ async def test_the_example_of_the_guide_has_its_output(tmp_path: Path) -> None:
 
 @pytest.mark.long
 async def test_the_other_snippets_of_the_guide_run(tmp_path: Path) -> None:
-    page = (DOCS / "objects/bugs.md").read_text(encoding="utf-8")
+    page = (DOCS / "guides/programs/bugs.md").read_text(encoding="utf-8")
     codes = [code for _, code in SNIPPET.findall(page)[1:]]
     (tmp_path / "guide.py").write_text("\n".join([*codes, "setup()"]))
     async with program("guide.py", cwd=tmp_path, SENTRY_DSN="") as process:

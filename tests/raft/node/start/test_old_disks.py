@@ -329,7 +329,7 @@ async def test_fewer_old_members_are_only_reported(
 async def test_a_recovered_copy_accepts_writes_only_without_the_production_list(
     cluster: SimulatedCluster[Journal], production: str, is_drill: bool
 ) -> None:
-    """The restore drill of docs/operations/backup.md has only its own address as `cluster`."""
+    """The restore drill of the manual has only its own address as `cluster`."""
     *members, test = add_machines(cluster, production + "T", known=production)
     await start(*members)
     await members[0].stop()
