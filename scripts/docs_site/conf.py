@@ -1,4 +1,4 @@
-"""Settings of Sphinx, and its hooks for diagrams and docstrings."""
+"""Settings of Sphinx, and its hooks for diagrams, tabs and docstrings."""
 
 from __future__ import annotations
 
@@ -13,7 +13,14 @@ import raftify
 
 project = "raftify"
 html_title = f"raftify {raftify.__version__}"
-extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.autosummary", "sphinx.ext.napoleon"]
+extensions = [
+    "myst_parser",
+    "sphinx.ext.autodoc",
+    "sphinx.ext.autosummary",
+    "sphinx.ext.napoleon",
+    "sphinx_copybutton",
+    "sphinx_inline_tabs",
+]
 html_theme = "furo"
 html_static_path = ["static"]
 html_css_files = ["site.css"]
@@ -22,6 +29,8 @@ html_copy_source = False
 html_show_copyright = False
 smartquotes = False  # it would turn --option into a dash
 myst_heading_anchors = 6
+myst_enable_extensions = ["alert"]
+copybutton_exclude = ".gp, .go"  # the prompts and the output of commands
 highlight_language = "text"
 suppress_warnings = ["misc.highlighting_failure"]
 
@@ -35,6 +44,8 @@ toc_object_entries_show_parents = "hide"
 napoleon_custom_sections = [("Attributes", "params_style")]
 
 _DIAGRAM = re.compile(r"(?ms)^```mermaid\n(.*?)^```$")
+#: A block after the name of one of the two APIs. A git host shows both blocks with their names.
+_TAB = re.compile(r"(?ms)^\*\*(asyncio|blocking)\*\*\n\n(```.*?^```)$")
 #: The start of an indented block after a paragraph.
 _CODE_BLOCK = re.compile(r"(?m)^(\S.*\n\n)(?=    )")
 
@@ -51,6 +62,10 @@ def _diagram(block: re.Match[str]) -> str:
 
 def _draw_diagrams(_app: object, _page: str, source: list[str]) -> None:
     source[0] = _DIAGRAM.sub(_diagram, source[0])
+
+
+def _create_tabs(_app: object, _page: str, source: list[str]) -> None:
+    source[0] = _TAB.sub(r"````{tab} \1\n\2\n````", source[0])
 
 
 def _convert_docstring(*event: Any) -> None:
@@ -70,5 +85,6 @@ def _repair_signature(*event: Any) -> tuple[str | None, ...]:
 
 def setup(app: Any) -> None:
     app.connect("source-read", _draw_diagrams)
+    app.connect("source-read", _create_tabs)
     app.connect("autodoc-process-signature", _repair_signature)
     app.connect("autodoc-process-docstring", _convert_docstring, priority=400)  # before napoleon

@@ -1,0 +1,35 @@
+"""Runs the snippets of a page in one namespace, while `Reader` runs commands between them.
+
+Each line of the input is a JSON list: the name of the page, the line in it, and the code. After
+each snippet, the program prints a line with its first argument. An exception ends the program.
+"""
+
+from __future__ import annotations
+
+import ast
+import asyncio
+import inspect
+import json
+import sys
+from types import ModuleType
+
+from raftify.raft.node.start import cluster_finder
+
+
+def run(end_mark: str) -> None:
+    # A new node listens for another cluster first, which would take most of the time.
+    vars(cluster_finder).update(_LISTEN=0.5, _LISTEN_BEFORE_LEADING=0.1)
+    module = sys.modules["__main__"] = ModuleType("__main__")
+    with asyncio.Runner() as runner:
+        for request in sys.stdin:
+            page, line, text = json.loads(request)
+            source = "\n" * (line - 1) + text
+            flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
+            result = eval(compile(source, page, "exec", flags, dont_inherit=True), vars(module))
+            if inspect.iscoroutine(result):
+                runner.run(result)
+            print(end_mark, flush=True)  # noqa: T201 - the reader waits for it
+
+
+if __name__ == "__main__":
+    run(sys.argv[1])

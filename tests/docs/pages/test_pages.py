@@ -1,0 +1,79 @@
+"""The files, snippets and commands of the manual work as they are printed."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.docs.pages.blocks import PAGES, TUTORIAL, blocks_of, tabs_of
+from tests.docs.pages.reader import Reader
+from tests.support.pages import DOCS
+
+#: Only the test of the runbooks has their machines.
+RUNBOOKS = [page for page in PAGES if page.parent == DOCS / "guides/runbooks"]
+
+
+def name_of(value: object) -> str:
+    return str(value.relative_to(DOCS) if isinstance(value, Path) else value)
+
+
+def has_blocks(page: Path) -> bool:
+    return bool(blocks_of(page.read_text(encoding="utf-8")))
+
+
+WITH_BLOCKS = [page for page in PAGES if has_blocks(page) and page not in TUTORIAL + RUNBOOKS]
+
+
+@pytest.mark.real
+@pytest.mark.timeout(180)
+@pytest.mark.parametrize(
+    ("page", "tab"), [(page, tab) for page in WITH_BLOCKS for tab in tabs_of(page)], ids=name_of
+)
+async def test_a_reader_gets_the_shown_output(page: Path, tab: str, tmp_path: Path) -> None:
+    async with Reader(tmp_path) as reader:
+        await reader.follow(page, tab=tab)
+
+
+@pytest.mark.long
+@pytest.mark.real
+@pytest.mark.timeout(600)
+async def test_the_tutorial_works_from_an_empty_folder(tmp_path: Path) -> None:
+    assert sum(map(has_blocks, TUTORIAL)) > 1
+    async with Reader(tmp_path) as reader:
+        await reader.follow(*TUTORIAL)
+
+
+@pytest.mark.parametrize("page", WITH_BLOCKS, ids=name_of)
+def test_the_first_snippet_can_be_pasted_into_a_file(page: Path) -> None:
+    """Only later snippets may use `await` outside of a function."""
+    for tab in tabs_of(page):
+        blocks = blocks_of(page.read_text(encoding="utf-8"), tab=tab)
+        for first in [block for block in blocks if block.is_snippet][:1]:
+            compile(first.text, str(page), "exec")
+
+
+@pytest.mark.parametrize("page", PAGES, ids=name_of)
+def test_the_first_python_block_is_not_only_a_shape(page: Path) -> None:
+    first = re.search(r"(<!-- shape -->\n)? *```python", page.read_text(encoding="utf-8"))
+    assert first is None or not first[1]
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("```python\nprint(1)\n```\n", "has printed"),
+        ("```python\nprint(1)\n```\n\n```text\n2\n```\n", "has printed"),
+        ("```python\nmissing\n```\n", "NameError"),
+        ("```console\n$ echo 1\n2\n```\n", "has exited with 0"),
+        ("```console\n$ false\n```\n", "has exited with 1"),
+        ("<!-- fails -->\n```console\n$ true\n```\n", "has exited with 0"),
+    ],
+)
+async def test_a_wrong_page_fails(text: str, problem: str, tmp_path: Path) -> None:
+    (page := tmp_path / "page.md").write_text(text, encoding="utf-8")
+    async with Reader(tmp_path) as reader:
+        with pytest.raises((AssertionError, pytest.fail.Exception), match=problem):
+            await reader.follow(page)
