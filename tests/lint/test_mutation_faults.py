@@ -77,5 +77,5 @@ def test_the_page_keeps_each_result_and_counts_only_the_current_ones(tmp_path: P
     }
     page.write(path, faults, verdicts, "new")
     assert page.read(path) == verdicts
-    assert "new, 2 were found, 2 were not found, and 2 were not tested" in path.read_text()
+    assert "new, 2 were found,\n2 were not found, and 2 were not tested" in path.read_text()
     assert "| old+ (earlier) |" in path.read_text()
