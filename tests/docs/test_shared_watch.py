@@ -1,4 +1,4 @@
-"""In the guide for web services and in the booking example, all browsers share one watch."""
+"""In the guide for server-sent events and in the booking example, all browsers share one watch."""
 
 from __future__ import annotations
 
@@ -24,10 +24,11 @@ BROWSERS = MAX_STREAMS_PER_MEMBER + 50
 
 def load_guide() -> Any:
     """Return one module with the code of the page."""
-    module = sys.modules["guide_for_web_services"] = ModuleType("guide_for_web_services")
-    page = (DOCS / "guides/programs/web-services.md").read_text(encoding="utf-8")
+    module = sys.modules["guide_for_events"] = ModuleType("guide_for_events")
+    page = (DOCS / "guides/programs/server-sent-events.md").read_text(encoding="utf-8")
     for _, code in SNIPPET.findall(page):
-        exec(compile(code, "services.md", "exec", dont_inherit=True), vars(module))
+        joined = code.replace("from seats import Seats", "")
+        exec(compile(joined, "server-sent-events.md", "exec", dont_inherit=True), vars(module))
     return module
 
 
@@ -55,14 +56,14 @@ def _restore_modules(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 @asynccontextmanager
 async def guide_running(members: Members) -> AsyncIterator[None]:
-    guide.seats = WebClient(guide.Seats, members.cluster)
+    guide.client = WebClient(guide.Seats, members.cluster)
     async with guide.lifespan(None):
         await asyncio.sleep(5)  # the watch has begun
         yield
 
 
 async def book(seat: str) -> None:
-    await guide.book(seat, guide.Guest(name="ann"))
+    await guide.book(seat, "ann")
 
 
 async def next_of(browser: AsyncIterator[Any]) -> object:
@@ -125,7 +126,7 @@ async def test_browsers_reload_after_lost_changes(
         assert await next_of(browser) == "reload"
         (node,) = await members.roles()
         members.cluster.network.isolate(node.name)
-        await members.call(node, guide.Seats.book, "A1", guide.Guest(name="ann"))
+        await members.call(node, guide.Seats.book, "A1", "ann")
         await node.call(lambda raft: raft.make_snapshot())
         await members.restart(node)
         members.cluster.network.heal()

@@ -32,7 +32,7 @@ def blocks(language: str) -> list[str]:
 @pytest.mark.parametrize("protection", ["secret", "certificates"])
 async def test_grpcurl_calls_a_command_and_a_query(tmp_path: Path, protection: str) -> None:
     require("grpcurl", INSTALL)
-    (tmp_path / "bank.py").write_text(blocks("python title=bank.py")[0])
+    (tmp_path / "bank.py").write_text(blocks("python")[0])
     shutil.copy(TOP / "protos/raftify/objects/api/state_service.proto", tmp_path)
     address = free_address()
     issue, serve, function, *calls = (
