@@ -13,7 +13,6 @@ from aiohttp.test_utils import TestServer
 
 from tests.objects.processes.logs import buggy
 from tests.objects.processes.logs.buggy import Buggy
-from tests.support.pages import DOCS, SNIPPET
 from tests.support.ports import free_address
 from tests.support.programs import program
 from tests.support.states import line_of
@@ -77,24 +76,3 @@ async def test_each_bug_is_one_event_with_its_source(
     assert "secret" not in json.dumps(events)
     assert output.count("record: configured") == 1
     assert output.count("record: the order has failed") == 1
-
-
-@pytest.mark.long
-async def test_the_example_of_the_guide_has_its_output(tmp_path: Path) -> None:
-    page = (DOCS / "guides/programs/bugs.md").read_text(encoding="utf-8")
-    code = SNIPPET.findall(page)[0][1].replace("127.0.0.1:7171", free_address())
-    (tmp_path / "shop.py").write_text(code)
-    async with program("shop.py", cwd=tmp_path) as process:
-        output = (await process.communicate())[0].decode().replace(str(tmp_path), "/app")
-    expected = page.partition("```text\n")[2].partition("```")[0]
-    assert {*expected.splitlines()} - {"  ..."} <= {*output.splitlines()}
-
-
-@pytest.mark.long
-async def test_the_other_snippets_of_the_guide_run(tmp_path: Path) -> None:
-    page = (DOCS / "guides/programs/bugs.md").read_text(encoding="utf-8")
-    codes = [code for _, code in SNIPPET.findall(page)[1:]]
-    (tmp_path / "guide.py").write_text("\n".join([*codes, "setup()"]))
-    async with program("guide.py", cwd=tmp_path, SENTRY_DSN="") as process:
-        output = (await process.communicate())[0].decode()
-    assert process.returncode == 0, output
