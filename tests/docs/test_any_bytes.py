@@ -49,10 +49,9 @@ def entries() -> Iterator[bytes]:
 
 
 def documented() -> Iterator[Any]:
-    """Yield the state machine classes of all pages. The guides continue the tutorial."""
-    names: dict[str, Any] = {"__name__": __name__}
-    tutorial = TOP / "docs/tutorials/state-machines.md"
-    for page in [TOP / "README.md", tutorial, *sorted({*TOP.glob("docs/**/*.md")} - {tutorial})]:
+    """Yield the state machine classes of all pages."""
+    for page in [TOP / "README.md", *sorted(TOP.glob("docs/**/*.md"))]:
+        names: dict[str, Any] = {"__name__": __name__}
         text = page.read_text(encoding="utf-8")
         for snippet in re.findall(r"^```python.*?\n(.*?)^```$", text, re.MULTILINE | re.DOTALL):
             for node in ast.parse(snippet).body if "def apply(self, data" in snippet else ():

@@ -40,8 +40,9 @@ REPAIR = re.compile(r"(?ms)^## Repair a manual start.*?(?=^## )")
 
 
 def readme(example: str) -> str:
-    """Return the README of an example. Replace its ports with free ones."""
+    """Return the README of an example, with free ports and each command on one line."""
     text = (TOP / "examples" / example / "README.md").read_text(encoding="utf-8")
+    text = re.sub(r'\\\n +|\n +(?="price")', "", text)
     written = sorted(set(re.findall(r"127\.0\.0\.1[:-](\d+)", text)))
     for port, free in zip(written, free_ports(len(written)), strict=True):
         text = re.sub(rf"(?<=127\.0\.0\.1[:-]){port}\b", str(free), text)
@@ -51,7 +52,7 @@ def readme(example: str) -> str:
 @contextlib.asynccontextmanager
 async def three_nodes(text: str, example: str, folder: Path) -> AsyncIterator[None]:
     """Run the three nodes that `text` starts."""
-    nodes = re.findall(rf"^    \.venv/bin/python (-m examples\.{example} .*)$", text, re.MULTILINE)
+    nodes = re.findall(rf"^\.venv/bin/python (-m examples\.{example} .*)$", text, re.MULTILINE)
     assert len(nodes) == 3
     async with contextlib.AsyncExitStack() as stack:
         running = [
@@ -96,15 +97,15 @@ async def test_the_commands_work(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     text = REPAIR.sub("", MANUAL_START.sub("", readme(example)))
-    requests = re.findall(r"^    curl (.*)$", text, re.MULTILINE)
+    requests = re.findall(r"^curl (.*)$", text, re.MULTILINE)
     async with three_nodes(text, example, tmp_path):
         for request, response in zip(requests, RESPONSES[example], strict=True):
             assert response in await run_curl(request)
     monkeypatch.chdir(tmp_path)
-    for tool in re.findall(r"^    \.venv/bin/raftify-cli (.*)$", text, re.MULTILINE):
+    for tool in re.findall(r"^\.venv/bin/raftify-cli (.*)$", text, re.MULTILINE):
         assert await asyncio.to_thread(raftify_cli, shlex.split(tool)) == 0
         assert capsys.readouterr().out
-    for tool in re.findall(r"^    \.venv/bin/python (-m \S+\.cli .*)$", text, re.MULTILINE):
+    for tool in re.findall(r"^\.venv/bin/python (-m \S+\.cli .*)$", text, re.MULTILINE):
         async with program(*shlex.split(tool), cwd=tmp_path, PYTHONPATH=str(TOP)) as cli:
             output, _ = await cli.communicate()
         assert cli.returncode == 0, output.decode()
@@ -115,8 +116,8 @@ async def test_the_commands_work(
 @pytest.mark.skipif(shutil.which("curl") is None, reason="the READMEs use curl")
 async def test_the_manual_start_of_kvstore_prints_what_the_readme_shows(tmp_path: Path) -> None:
     (text,) = MANUAL_START.findall(readme("kvstore"))
-    steps = re.findall(r"^    curl (.*)\n    # (.*)$", text, re.MULTILINE)
-    assert len(steps) == text.count("    curl ")
+    steps = re.findall(r"^curl (.*)\n# (.*)$", text, re.MULTILINE)
+    assert len(steps) == text.count("\ncurl ")
     async with three_nodes(text, "kvstore", tmp_path):
         for request, response in steps:
             assert await run_curl(f"{request}?timeout=30") == response
@@ -134,11 +135,11 @@ async def test_the_manual_start_of_kvstore_prints_what_the_readme_shows(tmp_path
 async def test_the_repairs_of_kvstore_work(tmp_path: Path) -> None:
     whole = readme("kvstore")
     text = MANUAL_START.findall(whole)[0] + REPAIR.findall(whole)[0]
-    nodes = re.findall(r"^    \.venv/bin/python (.*)$", text, re.MULTILINE)
-    steps = re.findall(r"^    curl (.*)\n    # (.*)$", text, re.MULTILINE)
-    assert len(steps) == text.count("    curl ")
+    nodes = re.findall(r"^\.venv/bin/python (.*)$", text, re.MULTILINE)
+    steps = re.findall(r"^curl (.*)\n# (.*)$", text, re.MULTILINE)
+    assert len(steps) == text.count("\ncurl ")
     init, add_second, add_third, promote, write, read, remove_third, *add_fourth = steps
-    (remove_fifth,) = re.findall(r"^    \.venv/bin/raftify-cli (.*)$", text, re.MULTILINE)
+    (remove_fifth,) = re.findall(r"^\.venv/bin/raftify-cli (.*)$", text, re.MULTILINE)
     first, second, *_ = re.findall(r"--http-addr (\S+)", text)
 
     async def run(*requests: tuple[str, str]) -> None:
@@ -189,9 +190,9 @@ async def test_the_booking_service_charges_once(tmp_path: Path) -> None:
         text = re.sub("|".join(ports), lambda port: str(ports[port[0]]), text)
         (copy / file.name).write_text(text, encoding="utf-8")
     text = (copy / "README.md").read_text(encoding="utf-8")
-    text = text.replace("bin/raftify-cli", "bin/raftify.cli.main")
-    commands = re.findall(r"^    \.venv/bin/(.*)$", text, re.MULTILINE)
-    *requests, charges = re.findall(r"^    curl (.*)$", text, re.MULTILINE)
+    text = text.replace("\\\n", "").replace("bin/raftify-cli", "bin/raftify.cli.main")
+    commands = re.findall(r"^\.venv/bin/(.*)$", text, re.MULTILINE)
+    *requests, charges = re.findall(r"^curl (.*)$", text, re.MULTILINE)
     async with contextlib.AsyncExitStack() as stack:
         running = [
             await stack.enter_async_context(program("-m", *command.split(), cwd=tmp_path))

@@ -9,12 +9,11 @@ import subprocess
 import sys
 import sysconfig
 from pathlib import Path
-from textwrap import indent
+from typing import Any
 
 import grpc
 import pytest
 
-from examples.memstore.three_nodes import HashStore
 from examples.support.children import TOP
 from raftify import MemStorage, Raft, errors
 from raftify.raft.transport.connection.rpc_errors import status_of, typed_error_in
@@ -35,16 +34,20 @@ def run_without_raftify(arguments: str, folder: Path) -> str:
 @pytest.mark.real
 async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
     (tmp_path / "protos").symlink_to(TOP / "protos")
-    run_without_raftify(re.findall(r"python (-m grpc_tools.*)", PAGE)[0], tmp_path)
-    (tmp_path / "propose.py").write_text(re.findall(r"(?s)title=propose.py\n(.*?)```", PAGE)[0])
+    run_without_raftify(re.findall(r"python (-m grpc_tools.*\\\n.*)", PAGE)[0], tmp_path)
+    server, client = re.findall(r"(?s)```python\n(.*?)```", PAGE)
+    (tmp_path / "propose.py").write_text(client)
+    names: dict[str, Any] = {"__name__": "server"}
+    exec(server, names)
+    counter = names["Counter"]
     leader, address = free_address(), free_address()
-    async with Raft.bootstrap(1, leader, MemStorage.create(), HashStore()):
+    async with Raft.bootstrap(1, leader, MemStorage.create(), counter()):
         ticket = await Raft.request_id(address, leader)
-        follower = Raft.bootstrap(ticket.reserved_id, address, MemStorage.create(), HashStore())
+        follower = Raft.bootstrap(ticket.reserved_id, address, MemStorage.create(), counter())
         async with follower, grpc.aio.insecure_channel(address) as channel:
             await follower.join_cluster([ticket])
             output = await asyncio.to_thread(run_without_raftify, f"propose.py {address}", tmp_path)
-            assert f"It prints:\n\n{indent(output, '    ')}\n" in PAGE
+            assert f"$ python propose.py 127.0.0.1:7171\n{output}```" in PAGE
             stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
             with pytest.raises(grpc.aio.AioRpcError) as failure:
                 await stub.Propose(ProposeRequest(), metadata=[("raftify-forward", "no")])

@@ -1,4 +1,4 @@
-"""The examples of docs/guides/state-machines/simulation.md work as described."""
+"""The example of docs/guides/state-machines/simulation.md finds the described defects."""
 
 from __future__ import annotations
 
@@ -26,20 +26,6 @@ def load_example() -> tuple[Any, Callable[[], None]]:
     namespace: dict[str, Any] = {}
     exec(compile(snippets()[0], PAGE.name, "exec"), namespace)
     return namespace["Counter"], cast("Callable[[], None]", namespace["test_counter"])
-
-
-def test_the_snippets_run_in_order(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    first, second = snippets()
-    namespace: dict[str, object] = {}
-    exec(compile(first, PAGE.name, "exec"), namespace)
-    cast("Callable[[], None]", namespace["test_counter"])()
-    exec(compile(second, PAGE.name, "exec"), namespace)
-    assert re.fullmatch(r"\d+\.\d s, trace [0-9a-f]{8}\n", capsys.readouterr().out)
-    assert "<h3>seed 7</h3>" in (tmp_path / "seed-7.html").read_text()
-    assert "is leader in term" in (tmp_path / "seed-7.txt").read_text()
 
 
 def test_the_scenario_has_at_most_ten_lines() -> None:

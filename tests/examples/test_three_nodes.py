@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import subprocess
 from pathlib import Path
-from textwrap import indent
 
 import pytest
 
@@ -39,4 +38,4 @@ def test_the_tutorial_has_the_same_code() -> None:
     page = (TOP / "docs/tutorials/state-machines.md").read_text(encoding="utf-8")
     classes, start, *_ = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert classes[classes.index("@dataclass") :] in PROGRAM
-    assert indent(start[start.index("async with") :], "    ") in PROGRAM
+    assert start[start.index("async def main") : start.index("asyncio.run")] in PROGRAM

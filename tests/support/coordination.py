@@ -22,9 +22,6 @@ from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from tests.support.ports import free_address
 from tests.support.simulation import stop_all
 
-#: The guides whose snippets use a variable `cluster`.
-COORDINATION_PAGES = ("elections.md", "locks.md", "maps.md", "queues.md")
-
 
 class ServiceMembers:
     """A simulated cluster with a caller on each member."""

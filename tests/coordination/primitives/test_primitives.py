@@ -793,13 +793,19 @@ async def test_each_parameter_rejects_invalid_values(cluster: Any, probe: Probe)
     assert not probe.state.values
 
 
+def periodic_job_of_the_guide() -> dict[str, Any]:
+    """Return the names of the file that defines `periodically`."""
+    names: dict[str, Any] = {}
+    page = snippets(DOCS / "guides/coordination/elections.md")
+    exec(next(code for _, code in page if "periodically" in code.co_names), names)
+    return names
+
+
 @pytest.mark.real
 @pytest.mark.parametrize("repeat", [True, False])
 @connected
 async def test_the_periodic_job_of_the_guide(cluster: Cluster, probe: Probe, repeat: bool) -> None:
-    names: dict[str, Any] = {"cluster": cluster, "Lease": Lease, "asyncio": asyncio}
-    page = snippets(DOCS / "guides/coordination/elections.md")
-    exec(next(code for _, code in page if "periodically" in code.co_names), names)
+    names = periodic_job_of_the_guide()
     names["time"], periods = SimpleNamespace(time=lambda: probe.world.now), []
 
     async def job(period: int, lease: Lease) -> None:
@@ -809,7 +815,7 @@ async def test_the_periodic_job_of_the_guide(cluster: Cluster, probe: Probe, rep
             asyncio.get_running_loop().call_later(11, probe.world.heal)
             await asyncio.Event().wait()
 
-    workers = [names["periodically"]("report", 30, job, repeat=repeat) for _ in range(2)]
+    workers = [names["periodically"](cluster, "report", 30, job, repeat=repeat) for _ in range(2)]
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(asyncio.gather(*workers), 65)
     assert periods == ([0, 1, 1, 2] if repeat else [0, 1, 2])
@@ -820,9 +826,7 @@ async def test_the_periodic_job_of_the_guide(cluster: Cluster, probe: Probe, rep
 async def test_the_periodic_job_of_the_guide_continues_after_a_wrong_clock(
     cluster: Cluster, probe: Probe
 ) -> None:
-    names: dict[str, Any] = {"cluster": cluster, "Lease": Lease, "asyncio": asyncio}
-    page = snippets(DOCS / "guides/coordination/elections.md")
-    exec(next(code for _, code in page if "periodically" in code.co_names), names)
+    names = periodic_job_of_the_guide()
     periods: list[int] = []
     # The clock is corrected during the first job.
     names["time"] = SimpleNamespace(time=lambda: probe.world.now + (0 if periods else 3e8))
@@ -830,6 +834,7 @@ async def test_the_periodic_job_of_the_guide_continues_after_a_wrong_clock(
     async def job(period: int, lease: Lease) -> None:
         periods.append(period)
 
+    worker = names["periodically"](cluster, "report", 30, job, repeat=False)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(names["periodically"]("report", 30, job, repeat=False), 65)
+        await asyncio.wait_for(worker, 65)
     assert periods == [10**7, 1, 2]
