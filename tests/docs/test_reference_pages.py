@@ -90,10 +90,11 @@ def messages(node: ast.AST) -> Iterator[str]:
             yield from messages(child)
 
 
-def test_troubleshooting_quotes_real_messages() -> None:
-    page = (ROOT / "docs/guides/operations/troubleshooting.md").read_text()
-    cells = re.findall(r"(?m)^\| (`[^`]+`(?:, `[^`]+`)*) \|", page)
-    quoted = re.findall(r"`([^`]+)`", " ".join(cells))
+def test_the_list_of_messages_quotes_real_messages() -> None:
+    page = (ROOT / "docs/reference/operations/messages.md").read_text()
+    items = re.findall(r"(?m)^- (`[^`]+`(?:,\s+`[^`]+`)*):", page)
+    assert len(items) == page.count("\n- ")
+    quoted = re.findall(r"`([^`]+)`", " ".join(items))
     real = "\n".join(text for path in SOURCES for text in messages(tree_of(path)))
     assert len(quoted) > 40
     assert not [text for text in quoted if text not in real]

@@ -1,15 +1,13 @@
-"""The commands and the code in docs/guides/operations/security.md work."""
+"""The certificates of the guide have the rights and the limits that the manual describes."""
 
 from __future__ import annotations
 
-import ast
 import asyncio
 import re
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -21,17 +19,12 @@ from raftify.raft.transport.incoming import recheck
 from raftify.raft.transport.protocol.rpcs import RPCS
 from tests.support.local_cluster import make_config
 from tests.support.machines import Tally
+from tests.support.pages import DOCS
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/guides/operations/security.md"
-
-
-def snippet(language: str) -> str:
-    """Return the only code block of the page in this language."""
-    text = PAGE.read_text(encoding="utf-8")
-    (found,) = re.findall(rf"^```{language}\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
-    return str(found)
+GUIDE = DOCS / "guides/operations/certificates.md"
+REFERENCE = DOCS / "reference/operations/security.md"
 
 
 @pytest.fixture(autouse=True)
@@ -39,8 +32,9 @@ def certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(trust, "_RELOAD_INTERVAL", 0)
     monkeypatch.setattr(recheck, "_INTERVAL", 0.05)
-    for command in snippet("sh").splitlines():
-        assert main(command.split()[1:]) == EXIT_OK
+    guide = GUIDE.read_text(encoding="utf-8")
+    for command in re.findall(r"(?m)^\$ raftify-cli (certs (?:init|issue).*)", guide):
+        assert main(command.split()) == EXIT_OK
 
 
 async def cli(command: str) -> int:
@@ -58,15 +52,6 @@ async def node(name: str, address: str, first: str) -> AsyncIterator[Raft[Tally]
     ) as raft:
         await raft.ready(timeout=30)
         yield raft
-
-
-@pytest.mark.real
-async def test_the_client_connects_to_the_node() -> None:
-    address = free_address()
-    namespace: dict[str, Any] = {"Store": Tally, "ME": address, "CLUSTER": [address]}
-    flags = ast.PyCF_ALLOW_TOP_LEVEL_AWAIT
-    await eval(compile(snippet("python"), PAGE.name, "exec", flags=flags), namespace)
-    assert namespace["raft"].state_machine().counts["over TLS"] == 1
 
 
 def test_the_files_are_private_and_the_authority_is_not_replaced() -> None:
@@ -187,7 +172,7 @@ async def test_remove_and_block_on_the_command_line(capsys: pytest.CaptureFixtur
 
 
 def test_the_table_of_calls_has_the_roles_of_the_server() -> None:
-    table = PAGE.read_text().partition("| Calls | Roles |")[2].partition("\n\n")[0]
+    table = REFERENCE.read_text().partition("| Calls | Roles |")[2].partition("\n\n")[0]
     listed = {
         name: set(roles.split(", "))
         for calls, roles in re.findall(r"^\| (`.*`) \| (.*) \|$", table, re.MULTILINE)

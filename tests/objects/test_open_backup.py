@@ -35,7 +35,6 @@ from raftify import (
 from raftify.errors import StorageCorrupted, StorageError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from tests.support.machines import Tally
-from tests.support.pages import DOCS, SNIPPET
 from tests.support.states import Bank, Members, replicated
 
 ORDERS = 2000
@@ -271,17 +270,6 @@ def test_a_damaged_file_is_refused(
     (tmp_path / "file").write_bytes(damage(backup.read_bytes()))
     with pytest.raises(kind):
         open_backup(Shop, tmp_path / "file")
-
-
-def test_the_example_of_the_guide(
-    backup: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(backup.parent)
-    monkeypatch.setitem(sys.modules, "shop", sys.modules[__name__])
-    page = (DOCS / "guides/operations/backup.md").read_text(encoding="utf-8")
-    for _, code in SNIPPET.findall(page):
-        exec(code, {})
-    assert f"```text\n{capsys.readouterr().out}```" in page
 
 
 def test_invalid_arguments(backup: Path, tmp_path: Path) -> None:

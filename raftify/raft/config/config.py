@@ -182,7 +182,7 @@ class Config:
             `max_proposal_bytes` by 1 MiB, so that the leader can send each proposal, and should be
             the same on all nodes and clients. Larger messages between nodes are split. Every caller
             that can reach the port can send messages of this size, and each one blocks the event
-            loop for about 3 ms per MiB. See docs/guides/operations/security.md.
+            loop for about 3 ms per MiB. See docs/reference/operations/limits.md.
         max_connections: maximum number of open connections, including those of peers. 0: derived
             from the limit of open files of the process.
         max_client_calls: maximum number of concurrent calls and streams of one name in a
@@ -193,7 +193,7 @@ class Config:
         max_client_bytes: maximum size of the requests and responses of clients that this node holds
             in memory. A value below four times `max_grpc_message_bytes` is raised to that. One
             process can use half of it at most, and its calls wait while it uses a quarter. See
-            docs/explanation/memory.md.
+            docs/reference/operations/limits.md.
         spread_reads: if True, a client sends its linearizable reads to a random member instead of
             the leader. If that member is slow or fails, the leader answers.
         max_response_bytes: maximum size of the response to a read of the etcd API. A value below

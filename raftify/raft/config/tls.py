@@ -70,8 +70,8 @@ class TlsConfig:
 
     The other settings are for certificates of your own authority. Both sides of a connection show a
     certificate and verify the other one with `ca_cert`. The DNS names in a certificate decide its
-    role; see docs/guides/operations/security.md. The certificate of a node must also contain the
-    host name or IP address at which it is called, unless `server_name_override` is set.
+    role; see docs/reference/operations/security.md. The certificate of a node must also contain
+    the host name or IP address at which it is called, unless `server_name_override` is set.
 
     The files can be replaced while the program runs; new connections use the new ones. `Config`
     checks all settings and files when it is created. Relative paths refer to the working directory
@@ -174,7 +174,8 @@ class TlsConfig:
         elif not (problem := self._overlap()):
             return ""
         return (
-            f"the settings do not separate roles: {problem}. See docs/guides/operations/security.md"
+            f"the settings do not separate roles: {problem}. "
+            "See docs/reference/operations/security.md"
         )
 
     def _overlap(self) -> str:

@@ -85,8 +85,8 @@ class Authenticator:
         if self._needs_certificate and own is not None and own.name not in ("", state.name):
             logger.error(
                 "the members know this machine as %r, so they reject its certificate for %r: use "
-                "one with the old name, or see 'Turning TLS on' in "
-                "docs/guides/operations/security.md",
+                "one with the old name, or see 'Turn certificates on in an existing cluster' in "
+                "docs/guides/operations/certificates.md",
                 own.name, state.name,
             )  # fmt: skip
 

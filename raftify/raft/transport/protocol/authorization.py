@@ -80,7 +80,7 @@ def authorize(
         roles = [role for role in rpc.roles if role is not CallerRole.NON_MEMBER]
         raise PermissionDenied(
             f"the caller has the role {caller.role}, but {rpc.name} needs one of these roles: "
-            f"{', '.join(roles)}. See docs/guides/operations/security.md"
+            f"{', '.join(roles)}. See docs/reference/operations/security.md"
         )
     return caller
 

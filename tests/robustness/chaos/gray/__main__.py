@@ -1,7 +1,7 @@
 """Injects gray failures into clusters of three real processes with default settings.
 
-See docs/explanation/slow-members.md. The exit code is 1 after a failure, and 2 if this system has
-no network namespaces or no TUN devices.
+See docs/internals/evidence/gray-failures.md. The exit code is 1 after a failure, and 2 if this
+system has no network namespaces or no TUN devices.
 """
 
 from __future__ import annotations
