@@ -1,4 +1,4 @@
-# Three nodes. docs/guides/operations/deployment.md describes the image and the secret.
+# Three nodes. docs/guides/operations/containers.md describes the image and the secret.
 apiVersion: v1
 kind: Service
 metadata:

@@ -1,4 +1,4 @@
-"""Real processes start and stop as docs/guides/operations/deployment.md describes."""
+"""Real processes start and stop as embedding.md and start.md in the manual describe."""
 
 from __future__ import annotations
 
@@ -136,17 +136,11 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
 @pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
     """With two addresses, the node waits for the other one."""
-    machine = SNIPPET.findall(
-        (TOP / "docs/tutorials/state-machines.md").read_text(encoding="utf-8")
-    )[0]
-    server = SNIPPET.findall(
-        (TOP / "docs/guides/operations/deployment.md").read_text(encoding="utf-8")
-    )[0]
+    page = (TOP / "docs/guides/programs/embedding.md").read_text(encoding="utf-8")
+    (tmp_path / "server.py").write_text(SNIPPET.findall(page)[0], encoding="utf-8")
     cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
-    server = re.sub(r"cluster=\[.*\]", f"cluster={cluster}", server)
-    server = server.replace("10.0.0.1:7171", cluster[0]).replace("/var/lib/myapp", str(tmp_path))
-    (tmp_path / "server.py").write_text(machine + server, encoding="utf-8")
-    async with program("server.py", cwd=tmp_path) as node, asyncio.timeout(60):
+    arguments = "server.py", "data", cluster[0], ",".join(cluster)
+    async with program(*arguments, cwd=tmp_path) as node, asyncio.timeout(60):
         assert node.stdout is not None
         await node.stdout.readuntil(b"ready\n" if nodes == 1 else b"waits for an answer")
         node.send_signal(number)

@@ -80,7 +80,7 @@ if __name__ == "__main__":
             start()
         case "kill -s KILL raftify":
             stop("SIGKILL")
-        case "is-active raftify":
+        case "is-active --quiet raftify":
             sys.exit(3 if has_ended() else 0)
         case other:
             assert other == "daemon-reload"

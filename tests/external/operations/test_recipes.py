@@ -28,7 +28,7 @@ INSTRUCTIONS = re.findall(
     (DEPLOY / "container/Containerfile").read_text().replace("\\\n", ""),
     re.MULTILINE,
 )
-GUIDE = (ROOT / "docs/guides/operations/deployment.md").read_text()
+GUIDE = (ROOT / "docs/guides/operations/containers.md").read_text()
 IMAGE = dict(INSTRUCTIONS)
 STOP = signal.Signals[IMAGE["STOPSIGNAL"]]
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
@@ -102,7 +102,7 @@ def test_compose(site: Site) -> None:
     compose = yaml.safe_load(COMPOSE.read_text())
     services, secret = compose["services"], compose["secrets"]["raftify"]["file"]
     machines = {name: site.add(name) for name in services}
-    site.operator.run(re.findall(r"mkdir .* raftify-cli secret .*", GUIDE)[0])
+    site.operator.run(re.findall(r"mkdir .*\nraftify-cli secret .*\nchmod .*", GUIDE)[0])
     for service in services.values():  # these machines share /run
         assert service["secrets"] == ["raftify"]
         for name, value in service["environment"].items():
