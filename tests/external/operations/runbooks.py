@@ -62,7 +62,7 @@ def check_output(printed: str, shown: str) -> None:
     """Compare the output of a command with its page. There, `...` stands for any text."""
     flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
     text = _NOISE.sub("", without_fork_notices(printed))
-    pattern = re.sub(r"(?m)\n?^\.\.\.\n", "...", shown)  # such a line can also stand for no line
+    pattern = re.sub(r"(?m)^\.\.\.\n", "...", shown)  # such a line can also stand for no line
     is_equal = doctest.OutputChecker().check_output(pattern.strip(), text.strip(), flags)
     assert is_equal, f"the page shows:\n{shown}\nbut the output is:\n{printed}"
 

@@ -176,7 +176,7 @@ async def _fail_at_exit(machine: Machine) -> None:
 
 
 async def _replace_data(cluster: PowerCluster, machine: Machine) -> None:
-    """Repair a member as the runbook "Dead disk" says."""
+    """Repair a member as the runbook "Replace a machine" says."""
     await run(sys.executable, "-m", "raftify.cli.main", "set-aside", str(machine.log_dir))
     for old in machine.volume.path.iterdir():
         await asyncio.to_thread(shutil.rmtree, old)
