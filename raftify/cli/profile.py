@@ -92,8 +92,9 @@ class ProfileParser(argparse.ArgumentParser):
     """The parser of the program and of each command. It applies the defaults of this module.
 
     A command describes itself with `set_defaults`. Only a command with `has_connection` gets
-    defaults, and only one with `single_address` gets a default address. `needs_all_members` marks a
-    command whose list of members has another meaning if one is missing.
+    defaults, and only one with `single_address` gets a default address. `name_kind` marks a
+    command whose arguments after ADDR can look like addresses, and says what they name, such as
+    "a member". `instead_of_names` has the options with which such a command needs no name.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -137,9 +138,9 @@ class ProfileParser(argparse.ArgumentParser):
     def _with_address(self, args: list[str], profile: dict[str, Any]) -> list[str]:
         """Return `args` with the default address inserted, unless they have an address."""
         at = self._first_positional(args)
-        if os.environ.get(ADDRESS_VARIABLE) or profile.get("address"):
-            self._check_list_of_members(args[at:])
-        if self._starts_with_address(args[at:]):
+        has_default = os.environ.get(ADDRESS_VARIABLE) or profile.get("address")
+        is_name = has_default and self._is_name(args, at)
+        if not is_name and self._starts_with_address(args[at:]):
             return args
         default = self._default_address(profile, args[at:])
         if self.get_default("single_address"):
@@ -152,20 +153,33 @@ class ProfileParser(argparse.ArgumentParser):
         at = at if at < len(args) else 0
         return [*args[:at], default, *args[at:]]
 
-    def _check_list_of_members(self, args: list[str]) -> None:
-        """Exit if the first of `args` can be ADDR or the first member of a list.
+    def _is_name(self, args: list[str], at: int) -> bool:
+        """Return True if `args[at]` looks like an address, but is a name. Exit if it can be both.
 
-        With a default address, the user may mean three voters in `member change a:1 b:1 c:1`. If
-        a:1 were taken as ADDR, the command would remove that machine.
+        A machine without a name is called by its address, and a job can be called mail:17. So with
+        a default address, the user may mean three voters in `member change a:1 b:1 c:1`. If a:1
+        were taken as ADDR, the command would remove that machine. And `transfer a:1` would move
+        the leadership away from a:1.
         """
-        if not self.get_default("needs_all_members") or not args or "," in args[0]:
-            return
-        following = args[1:][self._first_positional(args[1:]) :]
-        if _ADDRESSES.fullmatch(args[0]) and following and _ADDRESSES.fullmatch(following[0]):
-            self.error(
-                f"{args[0]!r} can be ADDR or a member: pass the members by name or id, or several "
-                "addresses with commas as ADDR"
-            )
+        name_kind = self.get_default("name_kind")
+        first = args[at] if at < len(args) else ""
+        if not name_kind or "," in first or not _ADDRESSES.fullmatch(first):
+            return False
+        rest = args[at + 1 :]
+        following = rest[self._first_positional(rest) :]
+        is_list = self._get_positional_actions()[1].nargs != "?"
+        if following:
+            is_separated = "--" in rest[: len(rest) - len(following)]
+            if is_separated or not is_list or not _ADDRESSES.fullmatch(following[0]):
+                return False
+        elif options := self.get_default("instead_of_names"):
+            return not any(each.partition("=")[0] in options for each in args)
+        advice = f"If it is {name_kind}, put ADDR and `--` before it, as in `ADDR -- {first}`"
+        if following:
+            advice += ". If it is ADDR, put `--` after it"
+        elif not is_list:
+            advice += f". If it is ADDR, omit it and set {ADDRESS_VARIABLE} to it"
+        return self.error(printable(f"{first!r} can be ADDR or {name_kind}. {advice}"))
 
     def _starts_with_address(self, args: list[str]) -> bool:
         """Return True if the first of `args` is ADDR. Exit if it can also be a name in a list.

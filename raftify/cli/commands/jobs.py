@@ -52,6 +52,8 @@ def add_jobs(commands: Commands) -> None:
         parser.set_defaults(action=action, function=None)
         add_address(parser, timeout=_TIMEOUT)
         if action in ("retry", "drop"):
+            # For ProfileParser, because the name of a job can look like an address.
+            parser.set_defaults(name_kind="a job", instead_of_names=("--all", "--function"))
             parser.add_argument("names", nargs="*", metavar="NAME", help="as in `jobs list`")
             parser.add_argument("--all", action="store_true", help="all dead letters")
         if function_help:

@@ -51,6 +51,16 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("survivor l/x l/y --lost z", {"logs": [Path("l/x"), Path("l/y")]}),
         ("transfer --timeout=3 2", {"to": 2}),
         ("transfer", {"to": None}),
+        ("transfer c:1,d:1", {"addresses": ["c:1", "d:1"], "to": None}),
+        ("transfer c:1 d:1", {"addresses": ["c:1"], "to": "d:1"}),
+        ("transfer c:1 -- d:1", {"addresses": ["c:1"], "to": "d:1"}),
+        ("member remove c:1 -- d:1 e:1", {"addresses": ["c:1"], "ids": ["d:1", "e:1"]}),
+        ("jobs retry mail:17", {"names": ["mail:17"]}),
+        ("jobs drop --json -- mail:17", {"names": ["mail:17"]}),
+        ("jobs drop c:1 -- mail:17", {"addresses": ["c:1"], "names": ["mail:17"]}),
+        ("jobs retry c:1 mail-17", {"addresses": ["c:1"], "names": ["mail-17"]}),
+        ("jobs retry --all c:1", {"addresses": ["c:1"], "names": []}),
+        ("jobs drop c:1 --function=mail", {"addresses": ["c:1"], "names": []}),
         ("describe node", {"addresses": ["a:1"]}),
     ],
 )
@@ -75,7 +85,7 @@ def test_a_selected_profile_must_agree_with_the_environment(
     with pytest.raises(SystemExit):
         make_parser().parse_args(["transfer"])
     assert "unset one of them" in capsys.readouterr().err
-    assert make_parser().parse_args(["transfer", "c:1"]).cluster_id == "bank"
+    assert make_parser().parse_args(["transfer", "c:1", "2"]).cluster_id == "bank"
     assert Config.load() == Config()
 
 
@@ -88,13 +98,32 @@ def test_an_invalid_address_is_not_a_name(command: str, capsys: pytest.CaptureFi
 
 
 @pytest.mark.usefixtures("profile")
-@pytest.mark.parametrize("command", ["change a:1 b:1 c:1", "can-stop 10.0.0.1 --json 10.0.0.2"])
-def test_the_first_of_several_members_is_not_the_address(
-    command: str, capsys: pytest.CaptureFixture[str]
+@pytest.mark.parametrize(
+    ("command", "subject"),
+    [
+        ("member change a:1 b:1 c:1", "a member"),
+        ("member can-stop 10.0.0.1 --json 10.0.0.2", "a member"),
+        ("member remove a:1 b:1", "a member"),
+        ("member remove a:1", "a member"),
+        ("member promote a:1 b:1", "a member"),
+        ("member demote a:1 b:1", "a member"),
+        ("member block a:1 b:1", "a machine"),
+        ("transfer a:1", "the new leader"),
+        ("transfer 10.0.0.1 --timeout 3", "the new leader"),
+        ("jobs drop mail:17 mail:18", "a job"),
+    ],
+)
+def test_a_name_that_can_be_the_address_is_refused(
+    command: str, subject: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     with pytest.raises(SystemExit):
-        make_parser().parse_args(["member", *command.split()])
-    assert "can be ADDR or a member" in capsys.readouterr().err
+        make_parser().parse_args(command.split())
+    assert f"can be ADDR or {subject}. If it is" in capsys.readouterr().err
+
+
+def test_without_a_default_address_the_first_argument_is_the_address() -> None:
+    parsed = make_parser().parse_args(["transfer", "a:1"])
+    assert (parsed.addresses, parsed.to) == (["a:1"], None)
 
 
 @pytest.mark.parametrize(
