@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import io
 import itertools
+import math
+import sys
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from rich.console import Console
 
-from raftify.cli.commands.status import show_status
+from raftify.cli.commands.status import _wait, show_status
 from raftify.errors import CertificateRejected, PeerUnreachable, RaftifyError
 from raftify.monitoring.cluster_status import Observations
 from raftify.raft.wire.report import NodeReport
@@ -384,3 +387,38 @@ def test_a_joining_node_that_has_stopped_can_be_removed() -> None:
     assert [problem.text[-4:] for problem in observed.status(0).problems] == ["wait"]
     observed.record("n:3", REFUSED, 0)
     assert "member remove ADDR 3" in observed.status(0).problems[-1].text
+
+
+def test_without_a_running_member_the_status_says_to_start_it() -> None:
+    observed = Observations(["n:1"])
+    observed.record("n:1", REFUSED, 0)
+    output = io.StringIO()
+    show_status(Console(file=output), observed.status(0))
+    assert output.getvalue() == (
+        "problem: no member answers this machine: n:1: refused. Start the node. If it already "
+        "runs, read its log, and check the address\n"
+    )
+
+
+def poller_of(*observations: Observations) -> Mock:
+    statuses = [observed.status(0) for observed in observations]
+    return Mock(status=AsyncMock(side_effect=statuses), observations=observations[0])
+
+
+async def test_a_wait_does_not_end_with_reports_of_different_moments() -> None:
+    def at(*indexes: int) -> Observations:
+        return observe(*(report(i, applied=n, committed=n) for i, n in enumerate(indexes, 1)))
+
+    assert at(20, 27, 27).status(0).healthy
+    # The later commits must not prolong the wait, or it would never end under load.
+    poller = poller_of(at(20, 27, 27), at(27, 30, 30), at(30, 30, 30))
+    status = await _wait(poller, math.inf)
+    assert [member.applied for member in status.members] == [27, 30, 30]
+
+
+async def test_a_wait_gives_no_advice_for_a_member_that_catches_up(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    await _wait(poller_of(observe(report(2, applied=8)), observe()), math.inf)
+    assert capsys.readouterr().err == "waiting: n:2 (node 2) is catching up\n"
