@@ -41,5 +41,8 @@ class SettingsService:
                 ErrorReason.COORDINATION_SERVICE
             ) from None
         if not caller.is_administrator:
-            raise PermissionDenied("only an administrator can change the quota")
+            raise PermissionDenied(
+                "only an administrator can change the quota: use a certificate with "
+                "`--role admin`, or the secret"
+            )
         return await self._raft.leadership(self._raft.metrics().term).append(data, use_reserve=True)

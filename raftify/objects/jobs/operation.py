@@ -131,7 +131,10 @@ def operate_request(step: Operate | Survived) -> bytes:
 def checked_step(request: bytes, caller: Caller) -> Operate | Survived:
     """Return the step of an `operate_request`, or raise PermissionDenied or Rejected."""
     if not caller.is_administrator:
-        raise PermissionDenied("only an administrator can retry, drop, pause or resume jobs")
+        raise PermissionDenied(
+            "only an administrator can retry, drop, pause or resume jobs: use a certificate with "
+            "`--role admin`, or the secret"
+        )
     try:
         step: Operate | Survived = _decode_request(request[len(OPERATE_PREFIX) :])
     except (MsgspecError, ValueError, RecursionError) as error:

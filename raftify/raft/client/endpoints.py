@@ -343,6 +343,7 @@ class EndpointTracker:
         if self._successor is not None:
             return None  # the next search follows the recovery
         rejection = None
+        texts = {}
         for address in self.addresses():
             answer = self._answers.get(address)
             if (
@@ -352,9 +353,14 @@ class EndpointTracker:
             ):
                 return None
             rejection = answer.error
+            texts[address] = str(rejection)
         if rejection is None:
             return None
-        return type(rejection)(self.describe_answers(since))._with_reason(rejection.reason)
+        # The new error has the class of the answers, and many of their texts have the address.
+        message = "; ".join(
+            text if where in text else f"{where}: {text}" for where, text in group_addresses(texts)
+        )
+        return type(rejection)(message)._with_reason(rejection.reason)
 
     # -- the cluster ------------------------------------------------------------------------
 

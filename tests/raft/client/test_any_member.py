@@ -107,9 +107,9 @@ async def test_members_check_the_certificate_before_they_forward(tmp_path: Path)
         node = next(node for node in cluster.nodes.values() if node is not leader)
         async with client_of(node.address, Config(tls=authority.tls("client", "client"))) as client:
             assert await client.propose(b"one") == b"one:1"
-            with pytest.raises(PermissionDenied, match="ChangeConfig needs one of these roles"):
+            with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
                 await client.change_config(add_learners=[leader.id])
-            with pytest.raises(PermissionDenied, match="TransferLeader needs one of these roles"):
+            with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
                 await client.transfer_leader(node.id)
         assert len((await cluster.leader()).raft.metrics().membership.conf_state.voters) == 3
         operator = Config(tls=authority.tls("operator", "operator"))

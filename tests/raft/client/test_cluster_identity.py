@@ -275,7 +275,9 @@ async def test_a_rejected_address_is_named() -> None:
         await client.propose(b"1")
         with_uid(cluster, "two")
         cluster.nodes[1].script.append(PeerRejected("the caller belongs to another cluster"))
-        with pytest.raises(PeerRejected, match=f"{address_of(1)} .*unique id is two.* cluster one"):
+        with pytest.raises(
+            PeerRejected, match=f"{address_of(1)}: .*unique id is two.* cluster one"
+        ):
             await client.propose(b"2")
         assert {(r.cluster_id, r.cluster_uid) for r in cluster.remotes} == {("test", "one")}
 

@@ -431,7 +431,7 @@ class TestSingleMessages:
     async def test_a_caller_without_a_proof_is_rejected(self, one: Running) -> None:
         raw = codec.message_to_wire(message(1, 2)).SerializeToString()
         request = pb.SendMessageRequest(message=codec.parse(epb.Message, raw)).SerializeToString()
-        with pytest.raises(grpc.aio.AioRpcError, match="roles: member") as caught:
+        with pytest.raises(grpc.aio.AioRpcError, match="only a member") as caught:
             await _raw_call(one, "SendMessage", request)
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
         assert one.node.calls == []

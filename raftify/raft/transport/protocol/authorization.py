@@ -30,7 +30,7 @@ Invariants:
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Any
+from typing import Any, Final
 
 from raftify.errors import PermissionDenied
 from raftify.raft.service import Caller
@@ -51,6 +51,13 @@ from raftify.raft.transport.protocol.rpcs import (
 )
 from raftify.raft.wire import codec
 from raftify.raft.wire import raft_service_pb2 as pb
+
+#: The value of `raftify-cli certs issue --role` for each role of a client, the weakest first.
+_ROLE_OPTIONS: Final = {
+    CallerRole.READ_ONLY: "read-only",
+    CallerRole.CLIENT: "client",
+    CallerRole.ADMINISTRATOR: "admin",
+}
 
 
 def authorize(
@@ -77,12 +84,23 @@ def authorize(
         handshake = certified_handshake(handshake, certified)
     caller = service.identify(certified, handshake)
     if caller.role not in rpc.roles:
-        roles = [role for role in rpc.roles if role is not CallerRole.NON_MEMBER]
-        raise PermissionDenied(
-            f"the caller has the role {caller.role}, but {rpc.name} needs one of these roles: "
-            f"{', '.join(roles)}. See docs/reference/operations/security.md"
-        )
+        raise _wrong_role(caller.role, rpc)
     return caller
+
+
+def _wrong_role(role: CallerRole, rpc: Rpc[Any, Any]) -> PermissionDenied:
+    """Return the error for a caller with `role`. It names the certificates that allow `rpc`."""
+    options = [f"`--role {name}`" for each, name in _ROLE_OPTIONS.items() if each in rpc.roles]
+    need = f"only a member of the cluster can call {rpc.name}"
+    if options:
+        need = (
+            "this call needs a certificate from `raftify-cli certs issue` with "
+            f"{' or '.join(options)}"
+        )
+    return PermissionDenied(
+        f"the caller has the role {_ROLE_OPTIONS.get(role, role)}, but {need}. See "
+        "docs/reference/operations/security.md"
+    )
 
 
 def certified_handshake(handshake: Handshake, certified: VerifiedCaller) -> Handshake:

@@ -186,7 +186,11 @@ async def test_the_secret_changes_in_three_steps_without_downtime(tmp_path: Path
                     await again.raft.ready(timeout=30)
             previous = secrets
         async with create_client(addresses, secret=OLD) as client:
-            with pytest.raises(CertificateRejected, match="has another secret"):
+            with pytest.raises(CertificateRejected, match="has another secret") as caught:
+                await client.propose(b"entry")
+            assert "CertificateRejected" not in str(caught.value)
+        async with create_client(addresses[0], secret=OLD) as client:
+            with pytest.raises(CertificateRejected, match=f"^{addresses[0]} has another secret"):
                 await client.propose(b"entry")
         # This client trusts the nodes, so they must reject it themselves.
         async with create_client(addresses, secret=[OLD, NEW]) as client:
@@ -204,7 +208,8 @@ async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path)
         leader, follower = await cluster.leader_and_follower()
         async with client_with("read-only") as client:
             await client.inspect()
-            with pytest.raises(PermissionDenied):
+            advice = "role read-only, but this call .* with `--role client` or `--role admin`"
+            with pytest.raises(PermissionDenied, match=advice):
                 await client.propose(b"entry")
         async with client_with("client") as client:
             await client.propose(b"entry")

@@ -109,9 +109,9 @@ async def test_admin_names_restrict_membership_changes(
         client_tls = authority.tls("client", "client")
         async with create_client(first_node.address, config=Config(tls=client_tls)) as client:
             assert await client.propose(b"one") == b"one:1"
-            with pytest.raises(PermissionDenied, match="ChangeConfig needs one of these roles"):
+            with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
                 await client.change_membership({1, 2})
-            with pytest.raises(PermissionDenied, match="TransferLeader needs one of these roles"):
+            with pytest.raises(PermissionDenied, match=r"role client, but .* with `--role admin`"):
                 await client.transfer_leader(2)
         assert len(first_node.raft.get_peers()) == 3
         # A follower forwards the changes to the leader.
