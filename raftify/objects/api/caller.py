@@ -36,7 +36,7 @@ import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, aclosing, nullcontext
 from functools import partial
-from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from msgspec import msgpack
@@ -155,6 +155,28 @@ class StateCaller(Generic[S]):
         self._contact = Contact()
         self._origin = cast("Any", self)
         self._connection: tuple[Raft | RaftServiceClient, Session] | None = None
+
+    # If type checkers saw this method, they would accept any attribute.
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name):
+            if not name.startswith("_"):
+                self._refuse_name_of_state(name)
+            return object.__getattribute__(self, name)  # raises the usual error
+
+    def _refuse_name_of_state(self, name: str) -> None:
+        """Raise AttributeError with advice if `name` is a command, query or field of the class."""
+        definition = self._definition
+        label = f"{definition.name}.{name}"
+        if name in definition.commands:
+            advice = f"to run the command, use `call({label}, ...)`"
+        elif name in definition.queries:
+            advice = f"to run the query, use `read({label}, ...)`"
+        elif name in definition.fields:
+            advice = f"to get data from {label}, write a query, and pass it to `read`"
+        else:
+            return
+        raise AttributeError(f"a {type(self).__name__} has no attribute {name!r}: {advice}")
 
     def _connect(self, client: RaftServiceClient, *, is_administrator: bool = False) -> None:
         """Send all calls through `client` from now on, and only to nodes of this class."""
@@ -404,7 +426,8 @@ class StateCaller(Generic[S]):
             ShapeMismatch: the cluster has converted a selected field for a later release.
             Overloaded: during the iteration. Each member has 200 watches of this client, or too
                 many of all clients, or has had no room for its responses for several seconds.
-                To serve many browsers, share one watch; see docs/guides/programs/web-services.md.
+                To serve many browsers, share one watch; see
+                docs/guides/programs/server-sent-events.md.
         """
         low, high = watched_keys(
             self._definition, table, key=key, prefix=prefix, start=start, stop=stop
