@@ -29,6 +29,7 @@ from typing import BinaryIO, Final, TypeAlias, cast
 from raftify.core.types import ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import signature_of
+from raftify.errors.failures import place_of, with_place
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.loop.conf_applier import decode_change
 from raftify.raft.node.status.report import (
@@ -131,7 +132,10 @@ def import_callable(name: str) -> Callable[[bytes], object]:
             _search_current_directory()
         found: object = importlib.import_module(module_name)
     except Exception as error:
-        raise ConfigError(f"cannot import {module_name}: {reason_of(error)}") from error
+        problem = f"cannot import {module_name}: {reason_of(error)}"
+        # The text of a SyntaxError has its place, and its stack ends at the `import` of that file.
+        place = "" if isinstance(error, SyntaxError) else place_of(error)
+        raise ConfigError(with_place(problem, place)) from error
     file = getattr(found, "__file__", None) or "no file"
     for part in attribute.split("."):
         try:

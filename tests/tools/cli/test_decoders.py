@@ -11,9 +11,10 @@ from pathlib import Path
 import pytest
 
 from examples.memstore.store import HashStore, SetCommand
-from raftify.cli.format import MachineDecoder
+from raftify.cli.format import MachineDecoder, import_callable
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.core.types import ConfState, Entry, HardState, Snapshot, SnapshotMetadata
+from raftify.errors import ConfigError
 from raftify.raft.node.status.report import EntryDecoder
 from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.wire.records import SnapshotDescriptor
@@ -172,6 +173,26 @@ def test_invalid_decoder_names(text_log: Path, capsys: Capture, name: str, messa
         assert (code, lines) == (EXIT_USAGE, [])
         assert message in err
         assert err.count("\n") == 1
+
+
+@pytest.mark.parametrize(
+    ("files", "end"),
+    [
+        ({}, "No module named 'first'"),
+        ({"first": "\nimport nosuch"}, "No module named 'nosuch' (at first.py:2)"),
+        ({"first": "import second", "second": "\n\nx"}, "is not defined (at second.py:3)"),
+        ({"first": "import second", "second": "\n)"}, "(second.py, line 2)"),
+    ],
+)
+def test_a_failed_import_names_its_line(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, files: dict[str, str], end: str
+) -> None:
+    for name, text in files.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    monkeypatch.syspath_prepend(tmp_path)
+    with pytest.raises(ConfigError) as caught:
+        import_callable("first:Shop")
+    assert str(caught.value).endswith(end)
 
 
 def run_program(*command: str | Path, cwd: Path = ROOT) -> str:
