@@ -37,7 +37,6 @@ from msgspec import MsgspecError, Raw, Struct, json, structs
 from raftify.cli.objects.tables import (
     ReadPage,
     complete_shape,
-    needs_state_class,
     open_source,
     query_pages,
 )
@@ -162,10 +161,10 @@ async def _try_put(
         record = await _read(query_pages(client), document.table, key_of)
         trial = structs.replace(record.correction(value), is_trial=True)
         if document.etag == record.etag or (not document.etag and record.data is None):
-            return record, await _send(client, trial, arguments.timeout)
+            return record, await send_correction(client, trial, arguments.timeout)
         # An earlier run of this command can have stored the value.
         with suppress(CommandFailed):
-            if not (result := await _send(client, trial, arguments.timeout)).has_effect:
+            if not (result := await send_correction(client, trial, arguments.timeout)).has_effect:
                 return record, result
     if not document.etag:
         raise Rejected(
@@ -186,14 +185,14 @@ async def _try_delete(arguments: argparse.Namespace) -> _Record:
         if arguments.etag not in ("", record.etag):
             raise _changed_since(record)
         trial = structs.replace(record.correction(None), is_trial=True)
-        await _send(client, trial, arguments.timeout)
+        await send_correction(client, trial, arguments.timeout)
     return record
 
 
 def _changed_since(record: _Record) -> Rejected:
     return Rejected(
-        f"{record.place} or the shape has changed since `record get`, so this command had no "
-        "effect: get the record again, and repeat the change"
+        f"{record.place} has changed since `record get`, or a release has changed the class. This "
+        "command had no effect: get the record again, and repeat the change"
     )
 
 
@@ -247,12 +246,7 @@ def _show_and_confirm(arguments: argparse.Namespace, record: _Record, new: bytes
 
 async def _change(arguments: argparse.Namespace, correction: Correction) -> None:
     async with open_client(arguments) as client:
-        await _send(client, correction, arguments.timeout)
-
-
-async def _send(client: RaftServiceClient, correction: Correction, timeout: float) -> Corrected:
-    with needs_state_class():
-        return await send_correction(client, correction, timeout)
+        await send_correction(client, correction, arguments.timeout)
 
 
 async def send_correction(

@@ -33,7 +33,9 @@ from raftify.errors import (
     PermissionDenied,
     QueryFailed,
     RejectEntry,
+    ShapeMismatch,
     UnsupportedCommand,
+    UpgradeRefused,
     Upgrading,
 )
 from raftify.errors.arguments import user_path
@@ -130,6 +132,8 @@ def needs_state_class() -> Iterator[None]:
     need = "this command needs a cluster of a State class"
     try:
         yield
+    except (ShapeMismatch, UpgradeRefused):
+        raise  # only the cluster of a State class has these errors
     except (QueryFailed, RejectEntry, UnsupportedCommand) as error:
         if error.reason is ErrorReason.COORDINATION_SERVICE:
             raise type(error)(f"{need}, but this cluster runs the coordination service") from error

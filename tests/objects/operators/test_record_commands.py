@@ -11,6 +11,7 @@ from datetime import datetime
 from decimal import Decimal
 from pathlib import Path
 from typing import Annotated, Any
+from unittest.mock import AsyncMock
 from zoneinfo import ZoneInfo
 
 import pytest
@@ -18,6 +19,7 @@ from pydantic import AfterValidator, BaseModel, Field, SecretStr, field_validato
 
 from raftify import Index, Locks, State, StoredAs, Table, index
 from raftify.cli.main import main
+from raftify.errors import UnsupportedCommand, UpgradeRefused
 from raftify.objects.leader.corrections.transaction import run_correction
 from raftify.objects.prefixes import CORRECTION_PREFIX
 from raftify.objects.state.definition import definition_of
@@ -216,12 +218,25 @@ def test_only_the_record_that_was_shown_is_changed(desk: Desk) -> None:
     assert (desk.ann().email, desk.ann().level) == ("ann@a", 3)
 
 
+@pytest.mark.parametrize(
+    ("method", "kind"),
+    [("request", UpgradeRefused), ("request", UnsupportedCommand), ("query", UpgradeRefused)],
+)
+def test_a_refused_release_is_not_taken_for_another_kind_of_cluster(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, method: str, kind: type[Exception]
+) -> None:
+    document = changed(desk.get(), level=2)
+    monkeypatch.setattr(desk, method, AsyncMock(side_effect=kind("no command can run")))
+    assert desk.put(document, code=1).endswith("error: no command can run\n")
+
+
 def test_a_change_of_the_shape_ends_a_correction(desk: Desk) -> None:
     class Resort(Hotel):
         pools: int = 0
 
     desk.answer(lambda: desk.site.install(Resort) and "yes\n")  # type: ignore[arg-type,return-value]
-    assert "the shape has changed" in desk.put(changed(desk.get(), level=2), code=1, yes=False)
+    error = desk.put(changed(desk.get(), level=2), code=1, yes=False)
+    assert "a release has changed the class" in error
 
 
 def test_a_record_is_inserted_and_deleted(desk: Desk) -> None:

@@ -78,8 +78,8 @@ class _CorrectionTransaction(StateTransaction):
         old = self.get(self.view, stored_key)
         if correction.etag != etag_of(self.stored_shape, correction.field, correction.key, old):
             raise Rejected(
-                f"{place} or the shape has changed since it was read, so this request had no "
-                "effect: get the record again, and repeat the change"
+                f"{place} has changed since it was read, or a release has changed the class. This "
+                "request had no effect: get the record again, and repeat the change"
             )
         if correction.value is not None:
             self._assign(field, key, self._checked_value(field, correction.value, old))
