@@ -312,6 +312,7 @@ def _objections(answers: _Answers, membership: Membership, term: int, index: int
         f"it is unknown whether {address} has a leader or a newer log ({error})"
         for address, error in sorted(answers.refusals.items())
     ]
+    with_leader = []
     for report in answers.reports:
         if report.cluster_fingerprint != fingerprint(membership.cluster_uid):
             objections.append(
@@ -319,9 +320,12 @@ def _objections(answers: _Answers, membership: Membership, term: int, index: int
                 "recovered from this one"
             )
         elif report.leader_id:
-            objections.append(f"the member at {report.address} has a leader")
+            with_leader.append(report.address)
         elif (_last_term(report), report.last_index) > (term, index):
             objections.append(f"the member at {report.address} has a newer log")
+    if with_leader:
+        addresses = ", ".join(sorted(with_leader))
+        objections.insert(0, f"the cluster is still running at {addresses}, and has a leader")
     return objections
 
 

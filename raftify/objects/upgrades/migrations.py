@@ -162,6 +162,14 @@ class RunMigration(Pass):
             log_failure(self.label, error, str(refusal), self.function)
             return refusal
         place = log_failure(self.label, error, "", self.function)
+        if isinstance(error, AttributeError) and type(error.obj) is self._kind:
+            # The record is not the cause, so the refusal has no key.
+            problem = with_place(f"it uses `self.{error.name}`", place)
+            return self.refusal(
+                f"{problem}, but a migration has only the fields that it declares. Declare "
+                f"`{error.name}` in {self._kind.__name__}, with the type that it has in version "
+                f"{self._kind._raftify_version}"
+            )
         problem = with_place(f"it raised {type(error).__name__}", place)
         advice = self._record_advice() if key else "Ship a corrected migration"
         return self.refusal(f"{problem}, and the log has the stack. {advice}", key)

@@ -93,6 +93,8 @@ class Plan:
         self._staged: set[bytes] = set()
         #: The fields that the code of a migration can have written in the passes so far.
         self._converted: set[str] = set()
+        #: By field: the name of the last migration that has declared it, and so has set its type.
+        self._declared_by: dict[str, str] = {}
         try:
             if data is not None:
                 self.stored = Shape.decode(data)
@@ -318,6 +320,7 @@ class Plan:
         """Give a field of a migration a staged prefix, with its records or with its default."""
         name = field.stored_name
         layout = migration.shape.fields[name]
+        self._declared_by[name] = migration.name
         if name in self.fields:
             advice = f'to give `{name}` another type, convert it in a method with @each("{name}")'
             self._adopt(name, layout, migration.name, advice)
@@ -345,13 +348,25 @@ class Plan:
             for field in self._definition.fields.values():
                 self._roll_back(field)
         else:
-            advised: set[str] = set()
-            for name in self.fields.keys() & own.fields.keys():
-                advised |= compare_field(name, self.fields[name], own.fields[name]).without_default
-            if not advised.issuperset(problems):
-                advice = "a rename needs `StoredAs`, and each other such change needs a migration"
-                problems.append(advice)
-            self.problems += problems
+            self.problems += [*problems, *self._advice_for(problems)]
+
+    def _advice_for(self, problems: list[str]) -> Iterator[str]:
+        """Yield what to do about the obstacles between the fields so far and the class."""
+        own = self._definition.shape
+        advised: set[str] = set()
+        for name in sorted(self.fields.keys() & own.fields.keys()):
+            found = compare_field(name, self.fields[name], own.fields[name])
+            advised |= found.without_default
+            migration = self._declared_by.get(name)
+            if migration and not advised.issuperset(found.obstacles):
+                advised.update(found.obstacles)
+                yield (
+                    f"the migration {migration} stores `{name}` with another type than the class "
+                    f"has. Give both the same type. If a site has already run {migration}, add a "
+                    "further migration instead"
+                )
+        if not advised.issuperset(problems):
+            yield "a rename needs `StoredAs`, and each other such change needs a migration"
 
     def _roll_back(self, field: Field) -> None:
         """Prepare a field for an older release. Its stored layouts stay for the newer one."""

@@ -251,7 +251,7 @@ def member(**changes: object) -> Nodes:
         (member(), ""),
         (member(last_term=2, last_index=20), ""),
         (member(last_index=0, cluster_fingerprint=""), ""),
-        (member(leader_id=3), "127.0.0.1:7172 has a leader"),
+        (member(leader_id=3), "still running at 127.0.0.1:7172, and has a leader"),
         (member(last_index=8), "127.0.0.1:7172 has a newer log"),
         (member(last_term=4, last_index=6), "127.0.0.1:7172 has a newer log"),
         (member(cluster_fingerprint="new"), "127.0.0.1:7172 belongs to another cluster"),
@@ -463,7 +463,7 @@ def test_a_bug_report_has_no_user_data(run: Run) -> None:
 @pytest.mark.parametrize(
     ("nodes", "message"),
     [
-        (HEALTHY, "has a leader"),
+        (HEALTHY, "error: the cluster is still running at "),
         (node(2, leader_id=0, last_term=3, last_index=7), "has a newer log"),
         (node(2, leader_id=0, cluster_fingerprint="other"), "belongs to another cluster"),
     ],
@@ -473,8 +473,9 @@ def test_restore_asks_the_members(run: Run, nodes: Nodes, message: str) -> None:
     command = "restore file --data-dir=data --address=a:1 --after-term=3"
     code, output = run(command, nodes)
     assert code == 1
-    assert message in output
+    assert output.count(message) == 1
     assert not Path("data").exists()
     ahead_of_the_clock = 2**52 - 10**10
-    assert run(f"{command} --force", node(1, term=ahead_of_the_clock))[0] == 0
+    code, output = run(f"{command} --force", node(1, term=ahead_of_the_clock))
+    assert (code, "In a drill, leave them alone" in output) == (0, True)
     assert LogSummary.of(Path("data")).node_term > ahead_of_the_clock

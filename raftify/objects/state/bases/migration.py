@@ -120,7 +120,12 @@ class Migration(State):
         _raftify_methods: ClassVar[tuple[SourceMethod, ...]]
         _raftify_code: ClassVar[bytes]
 
-    def __init_subclass__(cls, *, version: int = 0, drops: tuple[str, ...] = ()) -> None:
+    def __init_subclass__(cls, *, version: int | None = None, drops: tuple[str, ...] = ()) -> None:
+        if version is None:
+            raise ConfigError(
+                f"the migration {cls.__name__} needs the version of the data that it produces. For "
+                f"the first migration, write `class {cls.__name__}(Migration, version=2)`"
+            )
         check_int(f"the version of the migration {cls.__name__}", version, 2)
         if type(drops) is not tuple or not all(isinstance(path, str) for path in drops):
             raise ConfigError(

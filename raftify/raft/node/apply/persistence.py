@@ -108,7 +108,7 @@ class PersistentState:
         if machine is None:
             return None
         data = await runner.call("read_checkpoint", machine.read_checkpoint) or b""
-        reason = "there was no clean stop"
+        reason = "it has no saved state, which is normal after a restore or a crash"
         if len(data) >= _CHECKPOINT.size:
             checkpoint = Checkpoint(*_CHECKPOINT.unpack_from(data))
             reason = self._mismatch(checkpoint)
