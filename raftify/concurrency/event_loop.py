@@ -96,8 +96,8 @@ def tune_interpreter() -> None:
 
     The garbage collector runs less often (`gc.set_threshold`), so objects in reference cycles are
     freed later. A computing thread releases the GIL sooner (`sys.setswitchinterval`), so it delays
-    writes less. Importing raftify changes neither. docs/explanation/performance.md has
-    measurements.
+    writes less. Importing raftify changes neither. docs/guides/programs/tuning.md says which
+    programs gain from it.
 
     The call also permits a node to free memory after many large messages, with `gc.collect` and
     glibc's `malloc_trim`. Without the call, a node leaves the memory of the process to the program.
