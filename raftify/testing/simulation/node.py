@@ -523,6 +523,8 @@ class SimulatedNode(Generic[Machine_co]):
     async def call(self, function: Callable[[Raft[Machine_co]], Awaitable[T]]) -> T:
         """Run `await function(raft)` in the node's process and return the result.
 
+        The call raises each exception of `function`, also CancelledError.
+
         Raises:
             NodeStopped: the node is down.
             OutcomeUnknown: the process ended before the call returned.
@@ -535,7 +537,12 @@ class SimulatedNode(Generic[Machine_co]):
         async def run() -> None:
             try:
                 result = await function(raft)
-            except Exception as error:  # noqa: BLE001 - passed to the caller
+            except GeneratorExit:  # the simulation has ended
+                raise
+            except asyncio.CancelledError:
+                outcome.cancel()
+                raise
+            except BaseException as error:  # noqa: BLE001 - also that of `pytest.fail`
                 if not outcome.done():
                     outcome.set_exception(error)
             else:

@@ -382,3 +382,19 @@ def test_until_finds_a_short_state_and_rarely_checks_without_events() -> None:
         assert cluster.now < 2.06
 
     simulate(scenario, machine=Tally)
+
+
+@pytest.mark.parametrize("kind", [pytest.fail.Exception, asyncio.CancelledError])
+def test_a_call_passes_on_each_exception(kind: type[BaseException]) -> None:
+    async def fail(_: object) -> None:
+        raise kind
+
+    async def scenario(cluster: SimulatedCluster[Tally]) -> None:
+        await cluster.start(1)
+        node = await cluster.leader()
+        async with asyncio.timeout(1) as limit:
+            with pytest.raises(kind):
+                await node.call(fail)
+        assert not limit.expired()
+
+    simulate(scenario, machine=Tally)

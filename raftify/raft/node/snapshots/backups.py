@@ -30,7 +30,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import secrets
 from dataclasses import replace
 from hashlib import sha256
 from typing import BinaryIO, Final
@@ -74,8 +73,8 @@ _BATCH_ENTRIES: Final = 2048
 class _Transfer:
     """The bytes of one backup on their way to the caller. At most one chunk waits."""
 
-    def __init__(self, chunk_bytes: int, *, is_temporary: bool) -> None:
-        self.id = secrets.token_hex(16)
+    def __init__(self, backup_id: str, chunk_bytes: int, *, is_temporary: bool) -> None:
+        self.id = backup_id
         self.is_temporary = is_temporary
         self.chunks: asyncio.Queue[BackupChunk | RaftifyError] = asyncio.Queue()
         self.hash = sha256()
@@ -170,7 +169,7 @@ class BackupSource:
             snapshot=replace(descriptor, membership=state.membership.redacted()),
         )
         chunk_bytes = min(_CHUNK_BYTES, payload_limit(context.config) // 2)
-        transfer = _Transfer(chunk_bytes, is_temporary=is_temporary)
+        transfer = _Transfer(context.new_stream_id(), chunk_bytes, is_temporary=is_temporary)
         self._transfers[transfer.id] = transfer
         sending = self._send(transfer, header, snapshot)
         context.background.add(asyncio.create_task(sending), "send a backup")
