@@ -534,4 +534,5 @@ class Member(StateCaller[S]):
         except TimeoutError:
             if not limit.expired():
                 raise  # the function has raised this TimeoutError itself
-            raise timed_out(f"the read {name} did not end", timeout) from None
+            advice = ": let it read less data, or use `with_options(timeout=...)`"
+            raise timed_out(f"the read {name} did not end", timeout, advice) from None

@@ -60,6 +60,9 @@ from raftify.raft.state_machine import AbstractLogEntry
 #: Seconds before the first repetition of a request. The delay doubles up to `_MAX_DELAY`.
 _FIRST_DELAY: Final = 0.01
 _MAX_DELAY: Final = 0.5
+_NOT_SENT: Final = (
+    "the call had no effect, because no leader has registered this caller before the deadline"
+)
 
 
 class Session:
@@ -243,7 +246,7 @@ class Session:
         while self._opening is not None:
             done, _ = await asyncio.wait([self._opening], timeout=_time_left(deadline))
             if not done:
-                raise NoLeader("no leader registered the session before the deadline")
+                raise NoLeader(f"{_NOT_SENT}. `raftify-cli status` shows the cause")
             if refusal := done.pop().result():
                 raise copy.copy(refusal)
         if self._id:
@@ -260,8 +263,11 @@ class Session:
         except (OutcomeUnknown, LocalApplyPending) as error:
             if isinstance(error.__cause__, Upgrading):  # the answer to the last repetition
                 raise error.__cause__ from None
+            # The message of LocalApplyPending would say that the call was successful.
+            cause = error.__cause__ if isinstance(error, LocalApplyPending) else None
             raise NoLeader(
-                "the session was not registered before the deadline, so the request was not sent"
+                f"{_NOT_SENT}. The registration changes no data, and has ended with: "
+                + without_timeout(cause or error)
             ) from error
         finally:
             self._opening.set_result(refusal)

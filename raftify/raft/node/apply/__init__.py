@@ -5,6 +5,7 @@ delay.py              collects the entries that no call waits for, to apply them
 runner.py             makes each call of the state machine, one at a time
 condition.py          knows whether the state may be read, saved or used by a leader
 state_comparison.py   compares the digests of the members, and reacts to a difference
+causes.py             explains in the message of a timeout why entries are not applied yet
 persistence.py        opens and closes the files of a `PersistentStateMachine`
 reads.py              lets concurrent reads share one read index
 overlap.py            runs a single query on the leader during its round of heartbeats

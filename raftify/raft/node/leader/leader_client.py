@@ -48,6 +48,7 @@ from raftify.errors import (
 )
 from raftify.errors.timeouts import name_timeout
 from raftify.raft.node.shared.context import NodeContext
+from raftify.raft.node.shared.state import LAG
 from raftify.raft.peers import Membership
 from raftify.raft.service import Caller
 from raftify.raft.transport.interface import NodeApi, RemoteNode
@@ -164,7 +165,9 @@ class LeaderClient:
             raise self._apply_pending(what, result, error) from error
 
     def _apply_pending(self, what: str, result: object, error: RaftifyError) -> LocalApplyPending:
-        cause = "the time limit has passed" if isinstance(error, DeadlineExceeded) else error
+        cause = str(error)
+        if isinstance(error, DeadlineExceeded):
+            cause = f"the time limit has passed, and this node {self._state.find_delay() or LAG}"
         return LocalApplyPending(
             f"{what} was successful, but {self._state.label} does not have the effect yet. Do not "
             f"repeat it: the attribute `result` has the result ({cause})",
@@ -324,6 +327,14 @@ class LeaderClient:
 
     # -- the leader -------------------------------------------------------------------------
 
+    def _advice_without_leader(self) -> str:
+        state = self._state
+        if state.waiting_for and not state.is_waiting_for_leader:
+            return f"This node waits for {state.waiting_for}"
+        delay = state.find_delay()
+        check = "Check with `raftify-cli status` that a majority of the members runs"
+        return f"This node {delay}. {check}" if delay else check
+
     async def _get_leader(
         self,
         deadline: float,
@@ -348,7 +359,7 @@ class LeaderClient:
             )
         if not self._has_leader() or loop.time() >= deadline:
             detail = f"; the last error was: {last_error}" if last_error else ""
-            raise NoLeader(f"{reason}{detail}") from last_error
+            raise NoLeader(f"{reason}{detail}. {self._advice_without_leader()}") from last_error
         if state.is_leader:
             return self.local
         # Forwarded calls have their own connection, because clients can use up its streams.

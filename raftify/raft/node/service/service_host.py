@@ -76,6 +76,13 @@ from raftify.raft.wire.records import StreamPart
 
 #: Seconds after the start of the node in which its program can still be about to call `serve`.
 _START_SECONDS: Final = 1.0
+_LATE_REQUEST: Final = (
+    "the leader did not answer the request before its deadline, and it may still take effect"
+)
+_SLOW_REQUEST: Final = (
+    "the leader has too much work, or no answer from a majority of the members. `raftify-cli "
+    "status` shows which members are down or slow"
+)
 #: Seconds for which a stream remains open while its client does not read.
 _IDLE_SECONDS: Final = 30.0
 #: Maximum bytes of the messages that all streams hold while their clients do not read.
@@ -168,8 +175,8 @@ class ServiceHost:
         for request in requests:
             future, deadline, size, share = request
             if deadline <= now and not future.done():
-                late = "the leader did not answer the request before its deadline"
-                future.set_exception(DeadlineExceeded(f"{late}; it may still take effect"))
+                cause = self._state.explain_delay(_SLOW_REQUEST)
+                future.set_exception(DeadlineExceeded(f"{_LATE_REQUEST}: {cause}"))
             if future.done():
                 self._release(size, share)
             else:
