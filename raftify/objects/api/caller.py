@@ -211,7 +211,7 @@ class StateCaller(Generic[S]):
     ) -> R:
         """Run a `command` as a transaction on the leader, and return its result.
 
-            left = await node.call(Bank.transfer, "ann", "bob", 5)
+            left = await client.call(Bank.transfer, "ann", "bob", 5)
 
         The call is repeated after a failure of the leader, but it takes effect only once (thesis
         section 6.3). When a node's call returns, the node's own state contains the change. If the
@@ -272,8 +272,10 @@ class StateCaller(Generic[S]):
     ) -> R:
         """Run a function that reads the state on one member, and return its result.
 
-            balance = await client.read(Bank.balance, "ann")            # a method with @query
-            total = await node.read(lambda bank: sum(bank.accounts.values()))   # only on a node
+            balance = await client.read(Bank.balance, "ann")
+
+        The function is a method with @query. A `Node` also accepts any other function of the state,
+        such as a lambda. A `Client` refuses that, because it cannot send code to a member.
 
         The read is linearizable: it sees all commands that returned before it began (thesis section
         6.4). It sees the state of one moment while commands continue. It runs on a thread, or with
