@@ -44,7 +44,8 @@ from typing import Any, Final, NamedTuple
 
 from raftify.errors import UnsupportedCommand
 from raftify.objects.state.checks import Record
-from raftify.objects.values.forms.basic import layouts_of, pack
+from raftify.objects.values.forms.basic import forms_in, layouts_of, pack
+from raftify.objects.values.forms.classes import FieldsForm
 from raftify.objects.values.methods import Method
 from raftify.objects.values.plain import objects_in
 from raftify.objects.values.shape import Field
@@ -57,12 +58,14 @@ class _Uses(NamedTuple):
     """What the code of a command does with its variables and with attributes.
 
     Attributes:
-        increments: the attributes that it changes only with an operator like `+=`. The result
-            builds on the stored value, so a default resets nothing.
+        updated: the attributes that it changes with an operator like `+=`. The result builds on the
+            stored value, so a default resets nothing.
+        assigned: the attributes that it replaces.
         copied: the variables whose values it can store.
     """
 
-    increments: set[str]
+    updated: set[str]
+    assigned: set[str]
     copied: set[str]
 
 
@@ -87,7 +90,7 @@ def _uses_of(method: Method) -> _Uses:
         elif instruction.opname == "STORE_ATTR":
             # `a.x += 1` ends with the operator, SWAP and STORE_ATTR.
             (updated if _is_in_place(instructions[position - 2]) else assigned).add(name)
-    return _Uses(updated - assigned, copied)
+    return _Uses(updated, assigned, copied)
 
 
 def _is_in_place(instruction: dis.Instruction) -> bool:
@@ -104,17 +107,18 @@ def names_at_risk(method: Method, missing: set[str], changed: list[Record]) -> s
     """
     if not missing:
         return set()
-    increments, copied = _uses_of(method)
+    uses = _uses_of(method)
+    increments = _increments(uses, changed)
     parameters = method.arguments.attributes
     classes = [layout for layout in layouts_of(method.arguments) if layout.kind == "class"]
     # An argument can contain a record with a field that has the name of a parameter.
     in_arguments = {name for layout in classes[1:] for name in layout.parts}
-    added = {each.stored_name for each in parameters if each.name in increments}
+    added = {each.stored_name for each in parameters if each.stored_name in increments}
     names = missing - (added - in_arguments)
 
     written = [record for record in changed if record.exists]
     fields = {name for record in written for name in record.field.value_names()}
-    harmless = {each.stored_name for each in parameters if each.name not in copied}
+    harmless = {each.stored_name for each in parameters if each.name not in uses.copied}
     renamed = missing - fields - (harmless - in_arguments)
     if renamed:
         defaults = {each.defaults.get(name) for each in classes for name in renamed}
@@ -125,6 +129,21 @@ def names_at_risk(method: Method, missing: set[str], changed: list[Record]) -> s
                 name for name, data, is_default in new_values if is_default or data in defaults
             )
     return names
+
+
+def _increments(uses: _Uses, changed: list[Record]) -> set[str]:
+    """Return the stored names of the fields that a command changes only with `+=` or the like.
+
+    The code has the Python names, which differ from the stored ones with `StoredAs`.
+    """
+    pairs: set[tuple[str, str]] = set()
+    for field in {record.field.name: record.field for record in changed}.values():
+        pairs.add((field.name, field.stored_name))
+        for form in forms_in(field.codec.form):
+            if isinstance(form, FieldsForm):
+                pairs.update((each.name, each.stored_name) for each in form.attributes)
+    updated = {stored for name, stored in pairs if name in uses.updated}
+    return updated - {stored for name, stored in pairs if name in uses.assigned}
 
 
 def _new_values(record: Record, names: set[str]) -> Iterable[tuple[str, bytes, bool]]:
