@@ -194,7 +194,7 @@ def run_json_command(
         return _failed(error)
     if key:
         header = data[: len(data) - len(json_call)]
-        outcome = run_with_key(definition, view, header + call, context)
+        outcome = run_with_key(definition, view, header + call, context, is_json=True)
     else:
         outcome = run_command(definition, view, call, context)
     try:
