@@ -10,13 +10,17 @@ after each entry that adds or removes a job, at the time of the next job, and on
 other changes. For example, ten workers wait for `render`, and five for `resize`. A command
 schedules two jobs of `render`. The two workers of `render` that have waited longest get a signal.
 
-A signal is only a hint. The member can lag behind, and a worker can die with its signal. So each
-stream also has a signal after `_IDLE_SECONDS`.
+A signal is only a hint. A worker can die with its signal, and a read-only client can open streams
+although it gets no job. So if the first job of an effect is still due after a second, all streams
+of that effect get a signal. The member can also lag behind, so each stream has a signal after
+`_IDLE_SECONDS`.
 
 Invariants:
 
 - Each count gives at most one signal for each due job, and for each stream. A worker takes all jobs
   that it can after one signal, so further ones would only cause requests without a result.
+- The exception is the signal for all streams. A job causes it only once, because no worker may be
+  able to take that job.
 - Without a waiting worker, nothing is counted. The work of a count does not depend on the number of
   the workers, and layer 1 limits the number of their streams.
 """
@@ -40,6 +44,8 @@ from raftify.objects.store.replica import Replica
 
 #: Seconds after which a worker gets a signal without a due job.
 _IDLE_SECONDS: Final = 10.0
+#: Seconds after which a due job that no worker has taken causes a signal for all streams.
+_LEFT_SECONDS: Final = 1.0
 #: The shortest time between two counts, in seconds. A busy cluster has many more entries.
 _MIN_INTERVAL: Final = 0.005
 #: The count of each queue stops at this number, because each job costs a read.
@@ -52,10 +58,12 @@ class DueCount(NamedTuple):
     Attributes:
         due: the numbers of the due jobs that are not paused, by effect.
         seconds: until the next job is due.
+        first: the time and the name of the first due job, by effect.
     """
 
     due: Counter[str]
     seconds: float
+    first: dict[str, tuple[float, str]]
 
 
 def due_jobs_request(effect: str) -> bytes:
@@ -90,6 +98,8 @@ class DueJobs:
         self._waiters: dict[str, dict[asyncio.Future[None], None]] = {}
         #: The due jobs of the last count for which no worker has got a signal.
         self._unsignaled = Counter[str]()
+        #: By effect: its first due job, and the time at which all its streams get a signal.
+        self._first: dict[str, tuple[tuple[float, str], float]] = {}
         #: The number of the counts so far.
         self._counts = 0
         self._has_waiter = asyncio.Event()
@@ -162,7 +172,22 @@ class DueJobs:
         self._unsignaled = count.due
         for effect, due in count.due.items():
             self._unsignaled[effect] = due - self._signal(effect, due)
+        self._signal_for_left_jobs(count.first)
         return min(count.seconds, self._interval)
+
+    def _signal_for_left_jobs(self, first: dict[str, tuple[float, str]]) -> None:
+        """Wake all workers of each effect whose first job is still due after `_LEFT_SECONDS`."""
+        now = self._loop.time()
+        earlier = self._first
+        self._first = {}
+        for effect, job in first.items():
+            known, deadline = earlier.get(effect, (None, 0.0))
+            if known != job:
+                deadline = now + _LEFT_SECONDS
+            elif deadline <= now:
+                self._signal(effect, len(self._waiters.get(effect, ())))
+                deadline = math.inf
+            self._first[effect] = job, deadline
 
     def _signal(self, effect: str, limit: int) -> int:
         """Wake up to `limit` workers of `effect`, and return their number."""
@@ -178,14 +203,16 @@ def _count_due(time: float, elapsed: float, view: Reader) -> DueCount:
     pauses = jobs.pauses()
     due = Counter[str]()
     seconds = math.inf
+    first: dict[str, tuple[float, str]] = {}
     for effect in jobs.effects():
         queues = Queues(effect, is_effect=True)
         if pauses.cause_for(queues) is not None:
             continue
         for is_retry, now in ((True, elapsed), (False, time)):
-            for start, _ in islice(jobs.queue([queues], is_retry=is_retry), _MAX_COUNT):
+            for start, name in islice(jobs.queue([queues], is_retry=is_retry), _MAX_COUNT):
                 if start > round(now, 6):
                     seconds = min(seconds, start - now)
                     break
                 due[effect] += 1
-    return DueCount(due, seconds)
+                first.setdefault(effect, (start, name))
+    return DueCount(due, seconds, first)
