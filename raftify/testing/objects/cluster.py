@@ -36,6 +36,7 @@ from raftify.objects.api.caller import StateCaller
 from raftify.objects.api.client import Client
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
 from raftify.objects.api.node import Node
+from raftify.objects.jobs.operation import pause_at_start
 from raftify.objects.jobs.steps import JobStep
 from raftify.objects.state.bases import locks
 from raftify.objects.state.context import Context
@@ -80,6 +81,9 @@ class MemoryCluster:
     without a common address use different clusters. `node` and `client` use the first cluster of
     their class.
 
+    A `Node` with `pause_jobs=True` pauses the jobs of its cluster at each start of its `with`
+    block, or at its first use without one. `clock` then runs no timer and records no effect.
+
     The results of `connect` and `serve` use an empty coordination service. Its leases use the real
     time, and so do the locks of a class with `Locks`.
 
@@ -100,6 +104,8 @@ class MemoryCluster:
         self._by_address: dict[str, _OneCluster] = {}
         #: The `cluster_id` at each address, if a node or a client has named one.
         self._cluster_ids: dict[str, str] = {}
+        #: The nodes with `pause_jobs` that have paused the jobs since their last start.
+        self._pausing: set[Node[Any]] = set()
         self._lock = threading.Lock()
         self._stack = ExitStack()
 
@@ -164,6 +170,7 @@ class MemoryCluster:
         self._stack.callback(self._clusters.clear)
         self._stack.callback(self._by_address.clear)
         self._stack.callback(self._cluster_ids.clear)
+        self._stack.callback(self._pausing.clear)
         self._stack.callback(self.clock._drivers.clear)
         self._stack.enter_context(patch.object(MemoryCluster, "_is_active", new=True))
         connection = property(
@@ -239,6 +246,7 @@ class MemoryCluster:
 
     @asynccontextmanager
     async def _run(self, node: Node[Any]) -> AsyncIterator[None]:
+        self._pausing.discard(node._origin)  # `node.raft` then pauses the jobs again
         _OnLoop(node.monitor, self._loop).follow(node.raft.monitor)
         try:
             yield
@@ -271,6 +279,9 @@ class MemoryCluster:
         # The member has a copy of its definition, which shares the methods with the original.
         if cluster.member._definition.commands is not definition_of(cluster.kind).commands:
             raise caller._definition.reloaded()
+        if isinstance(caller, Node) and caller._pause_jobs and caller._origin not in self._pausing:
+            self._pausing.add(caller._origin)
+            self._loop.submit(pause_at_start(cluster.member.raft)).result()
         return cluster.member
 
     def _cluster_at(self, place: _Place, kind: type) -> _OneCluster:
