@@ -33,15 +33,14 @@ from raftify.cli.objects.rebuild import rebuilt_replica
 from raftify.cli.output import ProgressReport
 from raftify.cli.upgrade.check_upgrade import TrialOutcome
 from raftify.concurrency.event_loop import tune_interpreter
-from raftify.concurrency.wall_clock import time_after
 from raftify.errors import ConfigError, RaftifyError, UpgradeRefused
+from raftify.objects.api.rebuild import upgrade_copy
 from raftify.objects.jobs.releases import describe_missing
-from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import State
 from raftify.objects.store.jobs import Jobs, JobState, decode_job
 from raftify.objects.store.replica import Replica
-from raftify.objects.upgrades.steps import Step, Upgrade
+from raftify.objects.upgrades.steps import Upgrade
 from raftify.objects.upgrades.way_back import way_back
 
 #: The outcome names at most this number of causes for held jobs.
@@ -98,29 +97,15 @@ class _Trial:
         """Apply all steps, and add their costs to `outcome`."""
         replica = self._replica
         first_size = replica.records.size_bytes
-        with ProgressReport() as progress:
-            while True:
-                start = time.process_time()
-                step = self._next_step()
-                if step is None:
-                    return
-                replica.records.write(step.changes)
-                outcome.cpu_seconds += time.process_time() - start
-                outcome.log_bytes += step.size
-                growth = replica.records.size_bytes - first_size
-                outcome.growth_bytes = max(outcome.growth_bytes, growth)
-                progress.step(step.progress)
-                if replica.needs_clean_up:  # a member also frees some records between two entries
-                    replica.clean_up()
-
-    def _next_step(self) -> Step | None:
-        head = self._replica.head
-        now = time.time()
-        moment = time_after(head.time, now)
-        context = Context(head.revision + 1, moment, head.elapsed, None, now, head.cluster_uid)
+        start = time.process_time()
         try:
-            with closing(self._replica.reader()) as view:
-                return self._upgrade.next_step(view, context, "check-upgrade")
+            with ProgressReport() as progress:
+                for step in upgrade_copy(self._upgrade, replica, "check-upgrade"):
+                    outcome.cpu_seconds = time.process_time() - start
+                    outcome.log_bytes += step.size
+                    growth = replica.records.size_bytes - first_size
+                    outcome.growth_bytes = max(outcome.growth_bytes, growth)
+                    progress.step(step.progress)
         finally:
             self._set_pass(None)  # a pass that raises does not report its end
 

@@ -23,16 +23,14 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 import weakref
 from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, NoReturn
 
-from raftify.concurrency.wall_clock import time_after
 from raftify.errors import ConfigError, MalformedMessage, StorageCorrupted, UpgradeRefused
 from raftify.errors.arguments import user_path
-from raftify.objects.api.rebuild import temporary_replica
+from raftify.objects.api.rebuild import temporary_replica, upgrade_copy
 from raftify.objects.state.checks import LoadedRecords
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, Marker, definition_of
@@ -97,20 +95,9 @@ def _upgrade(definition: Definition, replica: Replica, source: Path) -> None:
         raise StorageCorrupted(f"{source} has an invalid shape: use another backup") from error
     if problem := definition.shape.other_class(stored):
         raise ConfigError(f"{source} is no backup of {definition.name}: {problem}")
-    head = replica.head
-    now = time.time()
-    context = Context(
-        head.revision + 1, time_after(head.time, now), head.elapsed, None, now, head.cluster_uid
-    )
     try:
-        while True:
-            with closing(replica.reader()) as view:
-                step = upgrade.next_step(view, context, "open_backup")
-            if step is None:
-                return
-            replica.records.write(step.changes)
-            if replica.needs_clean_up:
-                replica.clean_up()
+        for _ in upgrade_copy(upgrade, replica, "open_backup"):
+            pass
     except UpgradeRefused as error:
         error.add_note(
             f"Open {source} with the release of {definition.name} that has written it. "

@@ -1,21 +1,26 @@
 """Builds a temporary copy of the records in a backup or a data directory, for reading them.
 
 `replay` of layer 1 fills a `Replica` on disk, so data of any size needs little memory. It needs no
-class, because an entry contains the changed records.
+class, because an entry contains the changed records. `upgrade_copy` then converts the copy for a
+class, as a leader would.
 """
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO
 
 from msgspec import DecodeError
 
+from raftify.concurrency.wall_clock import time_after
 from raftify.errors import ConfigError
+from raftify.objects.state.context import Context
 from raftify.objects.store.replica import Replica
+from raftify.objects.upgrades.steps import Step, Upgrade
 from raftify.raft.api.replay import ReplayProgress, replay
 
 
@@ -63,3 +68,27 @@ def temporary_replica(path: Path, until: int | None, progress: ReplayProgress) -
             yield replica
         finally:
             replica.close(None)
+
+
+def upgrade_copy(upgrade: Upgrade, replica: Replica, tool: str) -> Iterator[Step]:
+    """Write each step of `upgrade` to a temporary replica, and yield it afterwards.
+
+    Args:
+        tool: the `attempt` of `Upgrade.next_step`.
+
+    Raises:
+        UpgradeRefused: a cluster with this data would refuse the release.
+    """
+    while True:
+        head = replica.head
+        now = time.time()
+        moment = time_after(head.time, now)
+        context = Context(head.revision + 1, moment, head.elapsed, None, now, head.cluster_uid)
+        with closing(replica.reader()) as view:
+            step = upgrade.next_step(view, context, tool)
+        if step is None:
+            return
+        replica.records.write(step.changes)
+        yield step
+        if replica.needs_clean_up:  # a member also frees some records between two entries
+            replica.clean_up()
