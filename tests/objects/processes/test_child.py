@@ -15,6 +15,7 @@ import pytest
 import pytest_asyncio
 
 from raftify import CommandFailed, Node
+from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable
 from raftify.objects.jobs.attempts import MAX_UNFINISHED
 from raftify.objects.jobs.interventions import Operate
@@ -39,15 +40,35 @@ def exists(pid: int) -> bool:
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node[Hazards]]:
-    node = single(Hazards, tmp_path_factory.mktemp("child"))
-    await node.__aenter__()
-    try:
-        yield node
-        child, template, _ = await node.call(Hazards.process)
-    finally:
-        await node.__aexit__(None, None, None)
-    assert not any(map(exists, (child, template)))
+async def running() -> AsyncIterator[list[Node[Hazards]]]:
+    """The shared node. The list is empty before the first test, and after a failed one."""
+    nodes: list[Node[Hazards]] = []
+    yield nodes
+    for node in nodes:
+        try:
+            child, template, _ = await node.call(Hazards.process)
+        finally:
+            await node.__aexit__(None, None, None)
+        assert not any(map(exists, (child, template)))
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def node(
+    running: list[Node[Hazards]],
+    request: pytest.FixtureRequest,
+    tmp_path_factory: pytest.TempPathFactory,
+) -> AsyncIterator[Node[Hazards]]:
+    """Stop the node after a failed test, because that test can have left it in any state."""
+    if not running:
+        running.append(await single(Hazards, tmp_path_factory.mktemp("child")).__aenter__())
+    failures = request.session.testsfailed
+    yield running[0]
+    if request.session.testsfailed > failures:
+        # After a timeout, the test still runs on the shared event loop.
+        name = request.function.__name__
+        tasks = asyncio.all_tasks()
+        await settle(*(task for task in tasks if getattr(task.get_coro(), "__name__", "") == name))
+        await running.pop().__aexit__(None, None, None)
 
 
 def records_of(node: Node[Hazards]) -> LmdbRecords:
@@ -199,11 +220,13 @@ async def test_a_child_without_descriptors_is_reported_and_continues_later(
     child, _, _ = await node.call(Hazards.process)
     limits = resource.prlimit(child, resource.RLIMIT_NOFILE)
     resource.prlimit(child, resource.RLIMIT_NOFILE, (3, limits[1]))
-    replica.damage = "a test"  # the child must open a new file
-    await until(lambda: replica.is_usable, 20)
-    call = asyncio.ensure_future(node.with_options(timeout=60).call(Hazards.add))
-    await until(lambda: "ulimit -n" in str(node.raft.metrics().problems), 30)
-    resource.prlimit(child, resource.RLIMIT_NOFILE, limits)
+    try:
+        replica.damage = "a test"  # the child must open a new file
+        await until(lambda: replica.is_usable, 20)
+        call = asyncio.ensure_future(node.with_options(timeout=60).call(Hazards.add))
+        await until(lambda: "ulimit -n" in str(node.raft.metrics().problems), 30)
+    finally:
+        resource.prlimit(child, resource.RLIMIT_NOFILE, limits)
     assert await call == count + 1
     assert replica.can_lead
 
@@ -240,16 +263,18 @@ async def test_a_new_child_waits_for_the_entries_of_the_last_one(
 
     monkeypatch.setattr(replica, "apply", slow_apply)
     first = asyncio.ensure_future(node.call(Hazards.add))
-    await until(is_applying.is_set, 10)
-    assert node._service is not None
-    runner = node._service._runner
-    assert isinstance(runner, ChildRunner)
-    os.kill(child, signal.SIGKILL)
-    await until(lambda: runner._child is not None and runner._child.pid != child, 10)
-    monkeypatch.setattr(ChildRunner, "run", record)
-    second = asyncio.ensure_future(node.call(Hazards.add))
-    await until(lambda: any(job.done() for job in jobs), 10)
-    may_apply.set()
+    try:
+        await until(is_applying.is_set, 10)
+        assert node._service is not None
+        runner = node._service._runner
+        assert isinstance(runner, ChildRunner)
+        os.kill(child, signal.SIGKILL)
+        await until(lambda: runner._child is not None and runner._child.pid != child, 10)
+        monkeypatch.setattr(ChildRunner, "run", record)
+        second = asyncio.ensure_future(node.call(Hazards.add))
+        await until(lambda: any(job.done() for job in jobs), 10)
+    finally:
+        may_apply.set()
     assert (await first, await second, rejected) == (count + 1, count + 2, [])
 
 
