@@ -37,8 +37,9 @@ from typing import Final
 from raftify.core.types import INVALID_INDEX, Entry
 from raftify.errors import DeadlineExceeded
 from raftify.raft.node.apply.applier import Applier
+from raftify.raft.node.apply.causes import find_delay
+from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.state_machine import PersistentStateMachine
 
 #: Seconds from one batch to the next one of late entries. A shorter tick interval replaces it.
 _DELAY_SECONDS: Final = 0.02
@@ -55,12 +56,10 @@ _MAX_BYTES: Final = 256 << 10
 class ApplyDelay:
     """Passes committed entries to the applier, at once or as a later batch."""
 
-    def __init__(
-        self, context: NodeContext, applier: Applier, machine: PersistentStateMachine | None
-    ) -> None:
+    def __init__(self, context: NodeContext, applier: Applier, runner: StateMachineRunner) -> None:
         self._state = context.state
         self._applier = applier
-        self._machine = machine
+        self._machine = runner.persistent
         self._seconds = min(_DELAY_SECONDS, context.config.tick_interval)
         self._proposal_timeout = context.config.proposal_timeout
         #: The late entries that the applier has not received yet, and the bytes of their data.
@@ -79,6 +78,7 @@ class ApplyDelay:
         self._next_batch = -math.inf
         self._catch_up_until = -math.inf
         context.state.on_wait = self.on_wait
+        context.state.find_delay = lambda: find_delay(context.state, runner, applier)
 
     def on_committed(self, entries: list[Entry], *, is_awaited: bool) -> None:
         """Take the next committed entries. They are durable on this node.

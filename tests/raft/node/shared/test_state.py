@@ -72,7 +72,7 @@ async def test_each_waiter_returns_at_its_own_index() -> None:
         asyncio.create_task(state.wait_for_applied(index, timeout=timeout))
         for index, timeout in [(9, 60), (5, 60), (5, 1), (2, 60)]
     )
-    with pytest.raises(DeadlineExceeded, match="index 5"):
+    with pytest.raises(DeadlineExceeded, match=r"did not catch up .* within 1 s: it lags behind"):
         await expired
     cancelled.cancel()
     state.applied = 8
