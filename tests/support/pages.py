@@ -1,8 +1,9 @@
-"""Read the Python snippets of the manual."""
+"""Read the Python snippets of the manual, and compare its outputs."""
 
 from __future__ import annotations
 
 import ast
+import doctest
 import re
 from pathlib import Path
 from types import CodeType
@@ -28,3 +29,10 @@ def snippets(page: Path) -> list[tuple[bool, CodeType]]:
         )
         found.append((bool(match[1]), code))
     return found
+
+
+def is_shown(printed: str, shown: str) -> bool:
+    """Compare an output with its page. There, `...` stands for any text, also for no line."""
+    flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
+    pattern = re.sub(r"(?m)^\.\.\.\n", "...", shown)
+    return doctest.OutputChecker().check_output(pattern.strip(), printed.strip(), flags)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import doctest
 import json
 import os
 import re
@@ -18,6 +17,7 @@ import pytest
 
 from examples.support.children import TOP
 from tests.docs.pages.blocks import Block, blocks_of
+from tests.support.pages import is_shown
 from tests.support.ports import free_ports
 from tests.support.programs import program, without_fork_notices
 
@@ -31,12 +31,6 @@ def with_free_ports(texts: Sequence[str]) -> list[str]:
     written = sorted({*re.findall(r"(?:127\.0\.0\.1|localhost):(\d{4})\b", "".join(texts))})
     ports = dict(zip(written, map(str, free_ports(len(written))), strict=True))
     return [re.sub(r"\b\d{4}\b", lambda found: ports.get(found[0], found[0]), t) for t in texts]
-
-
-def is_shown(printed: str, shown: str) -> bool:
-    """Compare the output with the page. There, `...` stands for any text."""
-    flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
-    return doctest.OutputChecker().check_output(shown.strip(), printed.strip(), flags)
 
 
 @asynccontextmanager

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import doctest
 import re
 from dataclasses import dataclass
 
 from tests.external.operations.machines import ROOT
+from tests.support.pages import is_shown
 from tests.support.programs import without_fork_notices
 
 RUNBOOKS = ROOT / "docs/guides/runbooks"
@@ -59,12 +59,9 @@ def plain_commands(page: str) -> list[tuple[str, str]]:
 
 
 def check_output(printed: str, shown: str) -> None:
-    """Compare the output of a command with its page. There, `...` stands for any text."""
-    flags = doctest.ELLIPSIS | doctest.NORMALIZE_WHITESPACE
+    """Compare the output of a command with its page."""
     text = _NOISE.sub("", without_fork_notices(printed))
-    pattern = re.sub(r"(?m)^\.\.\.\n", "...", shown)  # such a line can also stand for no line
-    is_equal = doctest.OutputChecker().check_output(pattern.strip(), text.strip(), flags)
-    assert is_equal, f"the page shows:\n{shown}\nbut the output is:\n{printed}"
+    assert is_shown(text, shown), f"the page shows:\n{shown}\nbut the output is:\n{printed}"
 
 
 BY_NAME = _read_runbooks()
