@@ -331,5 +331,5 @@ class CheckJobs(Pass):
             if missing := describe_missing(self._definition, job):
                 raise self.refusal(
                     f"the waiting job {short_repr(job.name)} {missing}. {_JOB_ADVICE}, or ship a "
-                    "release that keeps that code"
+                    "release that keeps that code with its old parameters"
                 )

@@ -24,7 +24,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, cast, overload
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import check_int
+from raftify.errors.arguments import check_int, short_repr
 from raftify.objects.state.jobs.effects import mistake
 from raftify.objects.state.tables.index_definition import IndexDeclaration, IndexDefinition
 from raftify.objects.state.tables.index_entries import IndexEntry
@@ -267,7 +267,11 @@ class Matches(Generic[IndexKey, K, V]):
     def _position(self, after: tuple[IndexKey, K]) -> bytes:
         """Return the stored key of the entry that `after` names."""
         if not isinstance(after, tuple) or len(after) != 2:
-            raise mistake("`after` is the key in the index and the key of a record", TypeError)
+            raise mistake(
+                f"`after` is {short_repr(after)}, but it must be a pair for the last record of the "
+                "previous page: write `after=(its key in the index, its key in the table)`",
+                TypeError,
+            )
         return self._index._pack(after[0]) + _checked(self._index._table._keys.pack, after[1])
 
     def _scan_entries(
