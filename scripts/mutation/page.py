@@ -80,7 +80,8 @@ def write(
     found = sum(bool(verdict.kind) for verdict in current)
     counts = (
         f"There are {len(faults)} faults. At commit {commit}, {found} were found,\n"
-        f"{len(current) - found} were not found, and {len(faults) - len(current)} were not tested.\n"
+        f"{len(current) - found} were not found, "
+        f"and {len(faults) - len(current)} were not tested.\n"
         f"{len(known) - len(current)} of these have a result from an earlier commit."
     )
     lines = [_HEAD, counts]

@@ -60,11 +60,14 @@ _PYTEST = r"\d+ (?:passed|failed|errors?)\b[\w ,]*(?= in [\d.]+s)"
 _SIMULATION = r"^\d+ seeds|^faults: \d+|^failed seeds: .*"
 _CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^lost writes: \d+|^linearizable: \w+|[\d,]+ power cuts|[\d,]+ flipped bits"  # noqa: E501 - one pattern
 
-#: The tests run the snippets of these pages. The other folders of `docs` have the results.
-_PAGES = ("guides", "reference", "tutorials")
+#: The tests run the snippets of these pages. Other pages of `docs` have the results.
+_PAGES = (
+    *("guides", "reference", "tutorials"),
+    *("explanation/three-mistakes.md", "explanation/time.md", "internals/fault-runs.md"),
+)
 _SUITES = (
     *("raftify", "Makefile", "tests", "examples", "benchmarks", "scripts", "deploy", "README.md"),
-    *(f"docs/{folder}" for folder in _PAGES),
+    *(f"docs/{name}" for name in _PAGES),
 )
 _HELPERS = ("tests/conftest.py", "tests/support", "examples", "benchmarks")
 _ROBUSTNESS = (

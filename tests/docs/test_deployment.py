@@ -15,13 +15,13 @@ from examples.support.children import TOP
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.interface import RemoteNode
+from tests.support.pages import SNIPPET
 from tests.support.ports import free_ports
 from tests.support.programs import program
 
 pytestmark = pytest.mark.real
 
 COUNTER = str(Path(__file__).with_name("counter_node.py"))
-SNIPPET = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 async def next_count(node: asyncio.subprocess.Process) -> int:
@@ -137,7 +137,7 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
     """With two addresses, the node waits for the other one."""
     page = (TOP / "docs/guides/programs/embedding.md").read_text(encoding="utf-8")
-    (tmp_path / "server.py").write_text(SNIPPET.findall(page)[0], encoding="utf-8")
+    (tmp_path / "server.py").write_text(SNIPPET.findall(page)[0][1], encoding="utf-8")
     cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
     arguments = "server.py", "data", cluster[0], ",".join(cluster)
     async with program(*arguments, cwd=tmp_path) as node, asyncio.timeout(60):
