@@ -95,6 +95,7 @@ class ProfileParser(argparse.ArgumentParser):
     defaults, and only one with `single_address` gets a default address. `name_kind` marks a
     command whose arguments after ADDR can look like addresses, and says what they name, such as
     "a member". `instead_of_names` has the options with which such a command needs no name.
+    `needs_all_members` marks a command whose list has another meaning if one member is missing.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -160,6 +161,10 @@ class ProfileParser(argparse.ArgumentParser):
         a default address, the user may mean three voters in `member change a:1 b:1 c:1`. If a:1
         were taken as ADDR, the command would remove that machine. And `transfer a:1` would move
         the leadership away from a:1.
+
+        An address before an id or a plain name counts as ADDR, as in `member remove a:1 3`. A wrong
+        guess then only leaves a:1 unchanged. That is not true with `needs_all_members`, so
+        `member change a:1 2 3` is refused, too.
         """
         name_kind = self.get_default("name_kind")
         first = args[at] if at < len(args) else ""
@@ -170,7 +175,8 @@ class ProfileParser(argparse.ArgumentParser):
         is_list = self._get_positional_actions()[1].nargs != "?"
         if following:
             is_separated = "--" in rest[: len(rest) - len(following)]
-            if is_separated or not is_list or not _ADDRESSES.fullmatch(following[0]):
+            is_unsafe = self.get_default("needs_all_members") or _ADDRESSES.fullmatch(following[0])
+            if is_separated or not is_list or not is_unsafe:
                 return False
         elif options := self.get_default("instead_of_names"):
             return not any(each.partition("=")[0] in options for each in args)

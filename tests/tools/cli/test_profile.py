@@ -55,6 +55,9 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("transfer c:1 d:1", {"addresses": ["c:1"], "to": "d:1"}),
         ("transfer c:1 -- d:1", {"addresses": ["c:1"], "to": "d:1"}),
         ("member remove c:1 -- d:1 e:1", {"addresses": ["c:1"], "ids": ["d:1", "e:1"]}),
+        ("member change c:1 -- 2 3", {"addresses": ["c:1"]}),
+        ("member change c:1,d:1 2 3", {"addresses": ["c:1", "d:1"]}),
+        ("member can-stop c:1 -- 2", {"addresses": ["c:1"], "names": ["2"]}),
         ("jobs retry mail:17", {"names": ["mail:17"]}),
         ("jobs drop --json -- mail:17", {"names": ["mail:17"]}),
         ("jobs drop c:1 -- mail:17", {"addresses": ["c:1"], "names": ["mail:17"]}),
@@ -102,7 +105,10 @@ def test_an_invalid_address_is_not_a_name(command: str, capsys: pytest.CaptureFi
     ("command", "subject"),
     [
         ("member change a:1 b:1 c:1", "a member"),
+        ("member change a:1 2 3", "a member"),
+        ("member change a:1 --retain beta 4=d:1", "a member"),
         ("member can-stop 10.0.0.1 --json 10.0.0.2", "a member"),
+        ("member can-stop a:1 2", "a member"),
         ("member remove a:1 b:1", "a member"),
         ("member remove a:1", "a member"),
         ("member promote a:1 b:1", "a member"),
@@ -124,6 +130,7 @@ def test_a_name_that_can_be_the_address_is_refused(
 def test_without_a_default_address_the_first_argument_is_the_address() -> None:
     parsed = make_parser().parse_args(["transfer", "a:1"])
     assert (parsed.addresses, parsed.to) == (["a:1"], None)
+    assert make_parser().parse_args(["member", "change", "a:1", "2", "3"]).addresses == ["a:1"]
 
 
 @pytest.mark.parametrize(
