@@ -26,6 +26,8 @@ class ErrorReason(StrEnum):
     CHANGE_INTERRUPTED = "change interrupted"
     #: The node runs the coordination service, and the request is for another state machine.
     COORDINATION_SERVICE = "coordination service"
+    #: UnsupportedCommand: no release of the cluster's `State` class runs on a majority.
+    MIXED_RELEASES = "mixed releases"
     #: PeerRejected: the node runs another program than the client requires.
     OTHER_PROGRAM = "other program"
     #: PeerUnreachable: a query was sent, and the connection has ended before its response.
