@@ -8,6 +8,9 @@ import pytest
 
 from raftify.errors import DeadlineExceeded, NotLeader, OutcomeUnknown, ProposalDropped
 from raftify.raft.node.loop.proposals import EntryWaiters, ReadWaiters
+from raftify.testing.simulation import SimulatedCluster
+from tests.support.machines import PlainTally
+from tests.support.simulation import simulated
 
 
 def make_future() -> asyncio.Future[bytes]:
@@ -55,6 +58,23 @@ async def test_waiters_expire_at_their_deadline() -> None:
     waiters.expire(9.0)
     with pytest.raises(DeadlineExceeded):
         await late
+
+
+@simulated(machine=PlainTally)
+async def test_a_timeout_blames_the_other_members_only_before_the_commit(
+    cluster: SimulatedCluster,
+) -> None:
+    leader = await cluster.leader()
+    leader.apply_latency = 0.8
+    with pytest.raises(DeadlineExceeded, match="the state machine applies the log too slowly"):
+        await leader.raft.propose(b"a", timeout=0.2)
+    await cluster.converge()
+    leader.apply_latency = 0
+    for node in cluster.running():
+        if node is not leader:
+            node.crash()
+    with pytest.raises(DeadlineExceeded, match="no answer from a majority"):
+        await leader.raft.propose(b"b", timeout=0.2)
 
 
 async def test_fail_all_raises_a_separate_exception_for_each_waiter() -> None:
