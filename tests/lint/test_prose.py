@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-FOLDERS = ("benchmarks", "deploy", "docs", "examples", "tests")
+FOLDERS = ("benchmarks", "deploy", "docs", "examples", "protos", "tests")
 PAGES = sorted([*ROOT.glob("*.md"), *(p for f in FOLDERS for p in (ROOT / f).rglob("*.md"))])
 MAX_COLUMNS = 100
 
