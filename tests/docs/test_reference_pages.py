@@ -102,7 +102,8 @@ def test_the_list_of_messages_quotes_real_messages() -> None:
 
 def arguments_of(line: str) -> list[str]:
     """Return the words of the first command, with values for variables and placeholders."""
-    line = re.sub(r"\$\([^()]*\)|\$\{?\w+\}?", "1", re.sub(r"\$(CLUSTER|all|new)\b", "ADDR", line))
+    line = re.sub(r"\$(CLUSTER|all|new)\b", "a:1,b:1,c:1", line)  # these are lists of addresses
+    line = re.sub(r"\$\([^()]*\)|\$\{?\w+\}?", "1", line)
     line = re.sub(r"'\{.*\}'", "{}", line)  # JSON is one word
     command = re.split(r"\s(?:[#|&<]|\d?>)|[;)]", line)[0]
     words = re.sub(r"\.\.\.|[]['\"]", "", command).split()
