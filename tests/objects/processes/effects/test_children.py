@@ -25,6 +25,7 @@ from tests.objects.processes import errands
 from tests.objects.processes.errands import Errands, runs_in
 from tests.objects.processes.single import single
 from tests.support.ports import free_address
+from tests.support.process_tree import children, is_alive
 from tests.support.programs import needs_proc
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
@@ -52,6 +53,8 @@ class Agency:
         self.node = node
         self._directory = directory
         self.logs: list[Path] = []
+        #: The children of a killed template. Only process 1 can remove their zombies.
+        self.orphans: set[int] = set()
 
     async def start(self, function: Any, *actions: str) -> list[Path]:
         """Schedule one job for each action, in one command."""
@@ -114,7 +117,9 @@ async def agency(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Agen
     finally:
         await node.__aexit__(None, None, None)
     assert task.with_suffix(".cancelled").exists()
-    assert not any(exists(pid) for log in agency.logs for pid in runs_in(log))
+    pids = {pid for log in agency.logs for pid in runs_in(log)}
+    assert not any(map(exists, pids - agency.orphans))
+    assert not any(map(is_alive, agency.orphans))
 
 
 async def test_each_effect_keeps_one_child_until_it_is_idle(
@@ -387,7 +392,9 @@ async def test_the_end_of_the_template_is_no_failure_of_a_job(agency: Agency) ->
     [log] = await agency.start(errands.errand, "hang once")
     await until(lambda: runs_in(log))
     status = Path(f"/proc/{runs_in(log)[0]}/stat").read_text()  # noqa: ASYNC240 - no disk
-    os.kill(int(status.rpartition(")")[2].split()[1]), signal.SIGKILL)
+    template = int(status.rpartition(")")[2].split()[1])
+    agency.orphans.update(children(template))
+    os.kill(template, signal.SIGKILL)
     job = await agency.job_when(log, lambda job: job.error)
     assert (job.failures, job.runs_alone) == (0, False)
     assert await agency.outcome(log) == "done"
