@@ -74,11 +74,11 @@ def group_addresses(texts: dict[str, str]) -> list[tuple[str, str]]:
     """Return pairs of addresses and their text, for a message about several addresses.
 
     Addresses whose texts differ only in the address share one pair, such as
-    ("a:1, b:1", "cannot connect to each address").
+    ("a:1, b:1", "cannot connect to the address").
     """
     groups: dict[str, list[str]] = {}
     for address, text in texts.items():
-        shared = re.sub(rf"(?<![\w.-]){re.escape(address)}(?!\d)", "each address", text)
+        shared = re.sub(rf"(?<![\w.-]){re.escape(address)}(?!\d)", "the address", text)
         groups.setdefault(shared, []).append(address)
     return [
         (", ".join(group), shared if len(group) > 1 else texts[group[0]])

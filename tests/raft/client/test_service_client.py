@@ -237,7 +237,7 @@ async def test_get_cluster_view_reports_the_nodes_that_did_not_respond() -> None
     cluster = FakeCluster(2)
     cluster.nodes[1].up = cluster.nodes[2].up = False
     async with cluster.client(1, 2, timeout=1.0) as client:
-        once = rf"s: {address_of(1)}, {address_of(2)}[^(]* \([^;]* to each address refused\)$"
+        once = rf"s: {address_of(1)}, {address_of(2)}[^(]* \([^;]* to the address refused\)$"
         with pytest.raises(PeerUnreachable, match=once):
             await client.get_cluster_view()
     assert now() == pytest.approx(1.0, abs=0.01)

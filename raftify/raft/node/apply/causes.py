@@ -21,7 +21,9 @@ from raftify.raft.wire.report import RunningState
 _SLOW_SECONDS: Final = 1.0
 #: A node counts as behind above this number of entries. A busy node always has a few that wait.
 _MANY_ENTRIES: Final = 100
-_LOADING: Final = "is still loading its data. Wait for that with `ready()`, or use a longer timeout"
+#: The advice must also fit a timeout of `ready()` itself.
+_WAIT: Final = "Wait for that with `ready()` and a longer timeout"
+_LOADING: Final = f"is still loading its data. {_WAIT}"
 
 
 def find_delay(state: NodeState, runner: StateMachineRunner, applier: Applier) -> str:
@@ -42,8 +44,5 @@ def find_delay(state: NodeState, runner: StateMachineRunner, applier: Applier) -
             "or for slow code there"
         )
     if (count := state.committed - state.applied) > _MANY_ENTRIES:
-        return (
-            f"is catching up, and must still apply {count:,} entries of its log. Wait for that "
-            "with `ready()`, or use a longer timeout"
-        )
+        return f"is catching up, and must still apply {count:,} entries of its log. {_WAIT}"
     return ""
