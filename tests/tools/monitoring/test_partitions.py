@@ -116,6 +116,21 @@ async def test_a_follower_that_is_cut_off_is_one_problem(
     assert direction in problem.text if sends or receives else "direction" not in problem.text
 
 
+@simulated()
+async def test_the_network_is_not_blamed_just_after_a_start(cluster: SimulatedCluster) -> None:
+    leader, _, follower = await roles(cluster)
+    follower.crash()
+    cluster.network.cut(leader.name, follower.name)
+    follower.start()
+    await asyncio.sleep(cluster.config.election_timeout)
+    (problem,) = (await status_of(cluster)).problems
+    assert problem.kind is ProblemKind.NO_CONTACT
+    assert "it has just started" in problem.text
+    await asyncio.sleep(15)
+    texts = [problem.text for problem in (await status_of(cluster)).problems]
+    assert any("check the network" in text for text in texts)
+
+
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_a_member_that_receives_nothing_is_not_the_fault_of_the_operator(
     cluster: SimulatedCluster,
