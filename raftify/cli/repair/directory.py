@@ -248,7 +248,14 @@ def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         raise ConfigError(f"{path} is a link or a mount point: move its content yourself")
     target = path.with_name(f"{path.name}.old-{datetime.now(UTC):%Y%m%dT%H%M%SZ}")
     # The lock fails if the node runs, and keeps it from starting during the rename.
-    lock = DirectoryLock(path / LOCK_FILE)
+    try:
+        lock = DirectoryLock(path / LOCK_FILE)
+    except StorageLocked as error:
+        # The usual cause is the wrong machine, and the stop of its node could end the majority.
+        raise StorageLocked(
+            f"{path} belongs to a running node. Check that this is the right machine. "
+            "Before you stop the node, ask `raftify-cli member can-stop`"
+        ) from error
     try:
         if (path / CONFLICT_FILE).exists() and not arguments.force:
             raise Rejected(

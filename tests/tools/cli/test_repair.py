@@ -417,7 +417,7 @@ def test_only_the_data_of_a_stopped_node_is_set_aside(run: Run, tmp_path: Path) 
     create_survivor(data)
     assert "not the data directory" in run("set-aside .", {})[1]
     storage = open_storage(data)
-    assert "already open" in run(f"{command} --force", {})[1]
+    assert "Check that this is the right machine" in run(f"{command} --force", {})[1]
     storage.close()
     line = run("recover data --last-entry --json", {})[1]
     assert LogSummary.decode(line.encode(), data) == LogSummary.of(data)
