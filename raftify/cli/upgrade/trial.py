@@ -22,11 +22,10 @@ import os
 import sys
 import tempfile
 import time
-from collections import Counter
 from contextlib import closing
 from dataclasses import asdict
 from pathlib import Path
-from typing import Final, TextIO
+from typing import TextIO
 
 from raftify.cli.format import import_callable
 from raftify.cli.objects.rebuild import rebuilt_replica
@@ -35,16 +34,12 @@ from raftify.cli.upgrade.check_upgrade import TrialOutcome
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.errors import ConfigError, RaftifyError, UpgradeRefused
 from raftify.objects.api.rebuild import upgrade_copy
-from raftify.objects.jobs.releases import describe_missing
+from raftify.objects.jobs.releases import count_held_jobs
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import State
-from raftify.objects.store.jobs import Jobs, JobState, decode_job
 from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.steps import Upgrade
 from raftify.objects.upgrades.way_back import way_back
-
-#: The outcome names at most this number of causes for held jobs.
-_MAX_CAUSES: Final = 20
 
 
 class _Trial:
@@ -81,17 +76,9 @@ class _Trial:
         outcome.way_back = back.kind
         outcome.way_back_conditions = [*back.conditions]
         outcome.way_back_text = str(back)
-        outcome.held_jobs = self._count_held_jobs()
-        return outcome
-
-    def _count_held_jobs(self) -> dict[str, int]:
-        """Return the numbers of the waiting jobs that this release cannot run, by cause."""
         with closing(self._replica.reader()) as view:
-            jobs = (decode_job(data) for _, data in Jobs(view).listed(b""))
-            waiting = (job for job in jobs if job.state is not JobState.DEAD)
-            causes = Counter(describe_missing(self._definition, job) for job in waiting)
-        del causes[""]
-        return dict(causes.most_common(_MAX_CAUSES))
+            outcome.held_jobs = count_held_jobs(self._definition, view)
+        return outcome
 
     def _run_steps(self, outcome: TrialOutcome) -> None:
         """Apply all steps, and add their costs to `outcome`."""

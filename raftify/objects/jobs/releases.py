@@ -16,12 +16,18 @@ Invariants:
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Container
+from typing import Final
 
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
-from raftify.objects.store.jobs import JobRecord, Sweep
+from raftify.objects.store.jobs import JobRecord, Jobs, JobState, Sweep, decode_job
+from raftify.objects.store.records import Reader
 from raftify.objects.values.shape import Field
+
+#: `count_held_jobs` names at most this number of causes.
+_MAX_CAUSES: Final = 20
 
 
 def table_of(definition: Definition, sweep: Sweep) -> Field | None:
@@ -50,6 +56,15 @@ def describe_missing(definition: Definition, job: JobRecord, effects: Container[
         return problem
     has_first = sweep is None and not job.effect
     return _describe_call(definition, job.command, job.call, has_first=has_first)
+
+
+def count_held_jobs(definition: Definition, view: Reader) -> dict[str, int]:
+    """Return the numbers of the waiting jobs that this release cannot run, by cause."""
+    jobs = (decode_job(data) for _, data in Jobs(view).listed(b""))
+    waiting = (job for job in jobs if job.state is not JobState.DEAD)
+    causes = Counter(describe_missing(definition, job) for job in waiting)
+    del causes[""]
+    return dict(causes.most_common(_MAX_CAUSES))
 
 
 def _describe_call(

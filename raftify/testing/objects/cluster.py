@@ -55,7 +55,7 @@ from raftify.testing.memory_network import MemoryNetwork
 from raftify.testing.objects.clock import Clock
 from raftify.testing.objects.jobs import JobDriver
 from raftify.testing.objects.releases import checked_definition
-from raftify.testing.objects.upgrades import install
+from raftify.testing.objects.upgrades import install, warn_about_held_jobs
 
 R = TypeVar("R")
 
@@ -130,7 +130,7 @@ class MemoryCluster:
 
         It returns when the data is converted. The jobs continue. Existing nodes and clients keep
         their class and call the new member, so a test can check an old caller. Watches end, as at
-        each restart.
+        each restart. As for `upgraded`, a UserWarning names the jobs that the release cannot run.
 
         Raises:
             UpgradeRefused: a real cluster would refuse it. The old release continues.
@@ -153,7 +153,9 @@ class MemoryCluster:
         # A trial on a copy gives a refusal its cause, and the old member need not stop for it.
         with old.driver.records() as records:
             context = Context(old.driver.revision() + 1, *self.clock._read())
-            install(definition, Overlay(records), context)
+            trial = Overlay(records)
+            install(definition, trial, context)
+            warn_about_held_jobs(definition, trial, stacklevel=3)
         self._loop.submit(old.stack.aclose()).result()
         self.clock._drivers.remove(old.driver)
         starting = _start(definition.kind, cluster.storage, self.clock, self._loop)

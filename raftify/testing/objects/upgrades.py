@@ -12,10 +12,12 @@ Invariants:
 from __future__ import annotations
 
 import inspect
+import warnings
 from typing import cast
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import short_repr
+from raftify.objects.jobs.releases import count_held_jobs
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.globals import seed_generators
@@ -41,6 +43,9 @@ def upgraded(state: State, kind: type[S]) -> S:
     an earlier release it is a rollback. `state` keeps its records. If it has a `Clock`, that clock
     runs the jobs of the result from now on, and no longer those of `state`.
 
+    Within a version, a cluster accepts a release that cannot run a waiting job, and holds that job.
+    A UserWarning then names the cause.
+
     Args:
         state: an instance such as `ShopV1()`, or an earlier result. Its class stands for a
             release of `kind`, so it can have any name. `check_releases` checks the real names.
@@ -63,6 +68,7 @@ def upgraded(state: State, kind: type[S]) -> S:
     _rename_class(records, definition)
     seed_generators(definition)
     install(definition, records, context)
+    warn_about_held_jobs(definition, records, stacklevel=2)
     new = DirectAccess(definition, records)
     new.context = context
     new.clocks = old.clocks
@@ -78,6 +84,20 @@ def _rename_class(records: Overlay, definition: Definition) -> None:
     if definition.shape.other_class(stored):
         stored.classes = definition.shape.classes
         records.update(Changes({SHAPE: stored.encode()}))
+
+
+def warn_about_held_jobs(definition: Definition, records: Overlay, *, stacklevel: int) -> None:
+    """Warn if `definition` cannot run a waiting job. A test has no `status` that would show it.
+
+    This is no error, because a correct rollback can hold the jobs of the newer release.
+    """
+    for cause, count in count_held_jobs(definition, records).items():
+        warnings.warn(
+            f"{definition.name} holds waiting jobs ({count:,}), because each {cause}. They run "
+            "only under a release that has their code. Unless this is a rollback, keep the old "
+            "function with its parameters, or mark a renamed one with `StoredAs`",
+            stacklevel=stacklevel + 1,
+        )
 
 
 def install(definition: Definition, records: Overlay, context: Context) -> None:
