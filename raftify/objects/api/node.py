@@ -99,7 +99,6 @@ class Node(Member[S]):
     ) -> None:
         super().__init__(state, with_arguments(config, secret, insecure=insecure))
         self._definition.check_thread()
-        seed_generators(self._definition)
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
         self._pause_jobs = check_bool("pause_jobs", pause_jobs)
         self._data_dir = user_path("data_dir", data_dir)
@@ -127,7 +126,6 @@ class Node(Member[S]):
         if self._origin._block is not None:
             raise ConfigError("this node is running already: enter its `with` block only once")
         self._definition.check_thread()
-        seed_generators(self._definition)
         block = self._origin._block = self._run()
         self._monitor.has_failed_to_start = False
         try:
@@ -180,7 +178,9 @@ class Node(Member[S]):
         environment = MemberEnvironment()
         template = None
         try:
-            if self._code is not None:
+            if self._code is None:
+                seed_generators(self._definition)
+            else:
                 template = Template(self._code, replica)
                 await template.start()
                 environment = MemberEnvironment(

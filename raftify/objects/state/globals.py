@@ -32,6 +32,8 @@ replacement of a child, ids would repeat. So each child calls the results of `fi
 generator with a fixed seed, such as `random.Random(42)`, also repeats its ids without children:
 after a restart, and on the next leader. So `Node` and `Bank()` call `seed_generators`. It uses the
 same search as `settings_of`, because the other generators of that process belong to the program.
+The program also uses the *shared* generators behind `random.choice` and `numpy.random.rand`. So
+only a node that runs commands in the program's process seeds these. A test keeps its `random.seed`.
 
 Invariants:
 
@@ -129,11 +131,14 @@ def find_reseeders() -> list[Callable[[], object]]:
     return [partial(_reseed, each) for each in gc.get_objects() if _is_a(each, kinds)]
 
 
-def seed_generators(definition: Definition, source: random.Random | None = None) -> None:
+def seed_generators(
+    definition: Definition, source: random.Random | None = None, *, keeps_shared: bool = False
+) -> None:
     """Give each random generator that the commands use a new seed.
 
     Args:
         source: provides the seeds, so that a test can repeat a run. The default is the system.
+        keeps_shared: do not change the shared generators of `random` and numpy.
     """
     if definition.kind in _without_generators:
         return
@@ -141,7 +146,16 @@ def seed_generators(definition: Definition, source: random.Random | None = None)
     if not generators:
         _without_generators.add(definition.kind)
     for generator in generators:
-        _reseed(generator, source)
+        if not (keeps_shared and _is_shared(generator)):
+            _reseed(generator, source)
+
+
+def _is_shared(generator: object) -> bool:
+    """Return True for the generator that `random.seed` or `numpy.random.seed` sets."""
+    if generator is cast("MethodType", random.seed).__self__:
+        return True
+    numpy = sys.modules.get("numpy.random.mtrand")
+    return numpy is not None and generator is numpy._rand._bit_generator
 
 
 def _generator_classes() -> tuple[type, ...]:

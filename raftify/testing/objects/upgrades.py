@@ -66,7 +66,7 @@ def upgraded(state: State, kind: type[S]) -> S:
         install(old.definition, records, context)
     records.update(Changes(dict(old.records.scan(b"", END))))
     _rename_class(records, definition)
-    seed_generators(definition)
+    seed_generators(definition, old.random, keeps_shared=True)
     install(definition, records, context)
     warn_about_held_jobs(definition, records, stacklevel=2)
     new = DirectAccess(definition, records)
