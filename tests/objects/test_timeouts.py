@@ -11,7 +11,7 @@ from raftify.errors import DeadlineExceeded, LocalApplyPending, NoLeader
 from raftify.testing.simulation import SimulatedNode
 from tests.support.states import Bank, Members, SimulatedClient, replicated
 
-LOADING = r"is still loading its data\. Wait for that with `ready\(\)`"
+LOADING = r"is still loading its data\. Use a longer timeout"
 
 
 def hold(node: SimulatedNode[Any], method: str) -> asyncio.Event:
@@ -44,6 +44,8 @@ async def test_a_node_that_loads_its_data_says_so(members: Members, method: str)
         await members.read(node, Bank.balance, "ann")
     with pytest.raises(NoLeader, match=LOADING):
         await members.call(node, Bank.deposit, "ann")
+    with pytest.raises(DeadlineExceeded, match=rf"not ready after 1 s: [^:]*:\d+ [^:]*{LOADING}"):
+        await node.call(lambda raft: raft.ready(timeout=1))
     may_load.set()
     assert await members.read(node, Bank.balance, "ann") == 1
 

@@ -21,8 +21,8 @@ from raftify.raft.wire.report import RunningState
 _SLOW_SECONDS: Final = 1.0
 #: A node counts as behind above this number of entries. A busy node always has a few that wait.
 _MANY_ENTRIES: Final = 100
-#: The advice must also fit a timeout of `ready()` itself.
-_WAIT: Final = "Wait for that with `ready()` and a longer timeout"
+#: This does not name `ready()`, because clients and `ready()` itself get the text, too.
+_WAIT: Final = "Use a longer timeout, or wait until `raftify-cli status` says healthy"
 _LOADING: Final = f"is still loading its data. {_WAIT}"
 
 
