@@ -64,6 +64,7 @@ _CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^
 _PAGES = (
     *("guides", "reference", "tutorials"),
     *("explanation/three-mistakes.md", "explanation/time.md", "internals/fault-runs.md"),
+    "explanation/memory.md",
 )
 _SUITES = (
     *("raftify", "Makefile", "tests", "examples", "benchmarks", "scripts", "deploy", "README.md"),
@@ -76,7 +77,8 @@ _ROBUSTNESS = (
     "tests/robustness/process_metrics.py",
     "tests/robustness/state_machine.py",
 )
-_ATTACKS = (*_ROBUSTNESS, "tests/robustness/attacks")
+#: The attacks read their limit from the page.
+_ATTACKS = (*_ROBUSTNESS, "tests/robustness/attacks", "docs/explanation/memory.md")
 _REAL_NODES = (*_ROBUSTNESS, "tests/robustness/chaos")
 _LOAD = (*_REAL_NODES, "tests/robustness/load")
 _RUNS = (*_HELPERS, "tests/robustness/simulation")
