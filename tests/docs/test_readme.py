@@ -17,7 +17,7 @@ MACHINE, SEATS, LOCK = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILIN
 
 
 async def output_of(code: str, directory: Path) -> str:
-    async with program("-c", code, cwd=directory, stderr=None) as process:
+    async with program("-c", code, cwd=directory, stderr=None, TMPDIR=str(directory)) as process:
         output, _ = await process.communicate()
     assert process.returncode == 0, output.decode()
     return output.decode().replace(os.linesep, "\n")
