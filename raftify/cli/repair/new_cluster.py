@@ -434,8 +434,8 @@ def _check_nothing_is_newer(
     if others:
         objections.append(
             f"the log of {' '.join(sorted(others))} belongs to another cluster than the backup of "
-            f"{created}. Check the file with `raftify-cli verify`. If the wrong file was restored "
-            "before, or the cluster was created again, the right file needs --force. If an "
+            f"{created}. Check the file with `raftify-cli verify`. The right file needs --force "
+            "if the cluster was restored, recovered or created again after that time. But if an "
             "interrupted restore of this file has created the log, only start the nodes"
         )
     newer = [

@@ -101,10 +101,10 @@ def run(
         (HEALTHY | node(1, last_contact_seconds={3: 60}), "b", "c has no contact"),
         (HEALTHY | node(3, running_state="stopping"), "b", "c is stopping"),
         (HEALTHY | node(3, problems=[event("disk", 20)]), "b", "c has a problem with its disk"),
-        (HEALTHY | node(3, problems=[event("shape", 1)]), "b", "c has a problem with its shape"),
+        (HEALTHY | node(3, problems=[event("shape", 1)]), "b", "c has a problem with its release"),
         (REFUSED, "b", ""),
         (REFUSED | with_version(1, 1), "b", ""),
-        (REFUSED | with_version(1, 1), "a", "b has a problem with its shape"),
+        (REFUSED | with_version(1, 1), "a", "b has a problem with its release"),
         (with_version(1, 2) | with_version(2, 2), "b", "c does not answer"),
         (HEALTHY | node(1, degraded=[HANGING]), "b", "c has a problem with its disk"),
         (HEALTHY | node(3, degraded=[STUCK]), "b", "c has a problem with its state machine"),
@@ -302,7 +302,7 @@ RESTORE = "check-restore a:1 backup LOGS --history history --lost a b"
         ({}, {"a": log(1, index=6), "b": log(2, index=7)}, "log of b has entries that the backup"),
         ({}, {"a": log(1, index=6), "b": log(2, index=2, cluster_uid="x")}, "only start the nodes"),
         # `initialize` has created the cluster again, with equal members.
-        ({}, {"a": log(1, index=2, random_uid="x"), "b": log(2, index=2)}, "wrong file was"),
+        ({}, {"a": log(1, index=2, random_uid="x"), "b": log(2, index=2)}, "right file needs"),
         (
             {},
             {"a": log(1, random_uid="old"), "b": log(2)},
