@@ -33,7 +33,7 @@ Invariants:
 
 - After an exception, the fields, tables, jobs and arguments are as they were at the call, or
   `describe_problem` says why not. The transaction then fails, even if its code has caught the
-  exception.
+  exception, and later returns or raises another one.
 - A running loop continues as without the call, or the transaction fails in the same way.
 - A query or a method without a decorator has no savepoint. It is a part of the calling command.
 """
@@ -48,6 +48,7 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final
 
+from raftify.errors.tracebacks import linked_errors
 from raftify.objects.state.checks import Content
 from raftify.objects.values.saved import LoopSearch, SavedObjects, slots_of
 from raftify.objects.values.shape import Field
@@ -110,6 +111,8 @@ class Savepoints:
     ) -> None:
         #: Says why the changes of a failed inner command are still there, or is "".
         self._problem = ""
+        #: The exception of the first such command.
+        self._cause: BaseException | None = None
         #: The copies in exceptions, each with its first content and the class of its exception.
         self._copies: list[tuple[object, Content, type]] = []
         self._state = state
@@ -136,18 +139,32 @@ class Savepoints:
             result = function(self._state, *args, **kwargs)
         except BaseException as error:
             # Set this first, because the rollback can fail, for example with a RecursionError.
-            self._problem = self._problem or _NOT_IN_TRY
+            if not self._problem:
+                self._problem = _NOT_IN_TRY
+                self._cause = error
             if savepoint is not None:
                 self._roll_back(savepoint, error)
                 self._problem = savepoint.problem or earlier_problem
+            if not self._problem:
+                self._cause = None
             raise
         finally:
             while len(self._open) > depth:
                 self._end()
         return result
 
-    def describe_problem(self) -> str | None:
-        """Return the error text if the outer command must fail although it has returned."""
+    def describe_problem(self, error: Exception | None = None) -> str | None:
+        """Return the error text if the outcome of the outer command can be wrong.
+
+        Args:
+            error: the exception with which that command has ended, if any. It is right if it comes
+                from the inner command or from its handler. A later one can be the result of changes
+                that were not undone.
+        """
+        if error is not None and (
+            not self._problem or any(each is self._cause for each in linked_errors(error))
+        ):
+            return None
         if self._problem:
             return (
                 "it has caught an exception of an inner command, but the changes of that command "
