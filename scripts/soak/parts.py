@@ -20,8 +20,11 @@ EXPECTED_SKIPS = (
     "add --with-perf",
     "needs lazy hints",
     "needs the `type` statement",
+    "needs the syntax for type parameters",
+    "pydantic 1 does not support this Python",
     "root can read everything",
     "root may read all",
+    "this pydantic always adds the slash",
 )
 
 
