@@ -273,8 +273,11 @@ def _print(
         del values["way_back_text"]
         print_json(values)
     else:
-        lines = [f"{arguments.state} would be refused: {outcome.refusal}."]
-        if not outcome.refusal:
+        if outcome.refusal:
+            lines = [f"{arguments.state} would be refused: {outcome.refusal}."]
+            for cause, count in outcome.held_jobs.items():
+                lines.append(f"Jobs that cannot run: {count:,}, because each {cause}")
+        else:
             lines = _describe(arguments.state, outcome, space)
         if backup:
             lines.append(f"Backup: {backup}")

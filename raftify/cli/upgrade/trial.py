@@ -69,16 +69,22 @@ class _Trial:
         except UpgradeRefused as refusal:
             # The notes have records. A member hides them, but this user has the whole backup.
             text = ". ".join([str(refusal), *getattr(refusal, "__notes__", ())])
-            return TrialOutcome(text, outcome.stored_version, outcome.version)
+            refused = TrialOutcome(text, outcome.stored_version, outcome.version)
+            # A refusal names only the first job, but the developer must correct each cause.
+            refused.held_jobs = self._count_held_jobs()
+            return refused
         back = way_back(self._definition, plan)
         outcome.passes = [each.label for each in plan.passes]
         outcome.skipped = plan.skipped
         outcome.way_back = back.kind
         outcome.way_back_conditions = [*back.conditions]
         outcome.way_back_text = str(back)
-        with closing(self._replica.reader()) as view:
-            outcome.held_jobs = count_held_jobs(self._definition, view)
+        outcome.held_jobs = self._count_held_jobs()
         return outcome
+
+    def _count_held_jobs(self) -> dict[str, int]:
+        with closing(self._replica.reader()) as view:
+            return count_held_jobs(self._definition, view)
 
     def _run_steps(self, outcome: TrialOutcome) -> None:
         """Apply all steps, and add their costs to `outcome`."""
