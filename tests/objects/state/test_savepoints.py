@@ -464,23 +464,25 @@ def test_a_command_fails_if_it_catches_what_cannot_be_undone(large: Store, code:
 
 def test_a_refusal_that_is_based_on_remaining_changes_fails(large: Store) -> None:
     def outer(shop: Shop) -> None:
+        assert shop.log
         shop.fail("for account in s.log: account.balance = -1")
         if any(account.balance < 0 for account in shop.log):
             raise LookupError("an account is overdrawn")
 
     with pytest.raises(CommandFailed, match="cannot be undone"):
-        large.call(lambda s: s.log and outer(s))
+        large.call(outer)
 
 
 def test_a_handler_can_replace_an_exception_that_cannot_be_undone(large: Store) -> None:
     def outer(shop: Shop) -> None:
+        assert shop.log
         try:
             shop.inner("s.log.clear(); 1 / 0")
         except ZeroDivisionError:
             raise LookupError("refused") from None
 
     with pytest.raises(LookupError, match="refused"):
-        large.call(lambda s: s.log and outer(s))
+        large.call(outer)
 
 
 def test_the_limit_does_not_refuse_other_code(large: Store) -> None:
