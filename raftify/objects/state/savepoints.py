@@ -48,7 +48,6 @@ from functools import partial
 from types import FrameType
 from typing import Any, Final
 
-from raftify.errors.tracebacks import linked_errors
 from raftify.objects.state.checks import Content
 from raftify.objects.values.saved import LoopSearch, SavedObjects, slots_of
 from raftify.objects.values.shape import Field
@@ -157,13 +156,11 @@ class Savepoints:
         """Return the error text if the outcome of the outer command can be wrong.
 
         Args:
-            error: the exception with which that command has ended, if any. It is right if it comes
-                from the inner command or from its handler. A later one can be the result of changes
-                that were not undone.
+            error: the exception with which that command has ended, if any. That of the inner
+                command itself is right. Any other one can be the result of the changes that were
+                not undone, also if a handler raises it.
         """
-        if error is not None and (
-            not self._problem or any(each is self._cause for each in linked_errors(error))
-        ):
+        if error is not None and (not self._problem or error is self._cause):
             return None
         if self._problem:
             return (

@@ -473,15 +473,22 @@ def test_a_refusal_that_is_based_on_remaining_changes_fails(large: Store) -> Non
         large.call(outer)
 
 
-def test_a_handler_can_replace_an_exception_that_cannot_be_undone(large: Store) -> None:
+@pytest.mark.parametrize(
+    ("handler", "expected"),
+    [("pass", LookupError), ("raise LookupError(s.log[9].balance)", CommandFailed)],
+)
+def test_a_handler_can_only_pass_on_an_exception_that_cannot_be_undone(
+    large: Store, handler: str, expected: type[Exception]
+) -> None:
     def outer(shop: Shop) -> None:
         assert shop.log
         try:
-            shop.inner("s.log.clear(); 1 / 0")
-        except ZeroDivisionError:
-            raise LookupError("refused") from None
+            shop.inner("s.log[9].balance = -1; raise LookupError")
+        except LookupError:
+            shop.inner(handler)
+            raise
 
-    with pytest.raises(LookupError, match="refused"):
+    with pytest.raises(expected):
         large.call(outer)
 
 
