@@ -22,7 +22,7 @@ from typing import Final
 
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
-from raftify.objects.store.jobs import JobRecord, Jobs, JobState, Sweep, decode_job
+from raftify.objects.store.jobs import PERIODIC_PREFIX, JobRecord, Jobs, JobState, Sweep, decode_job
 from raftify.objects.store.records import Reader
 from raftify.objects.values.shape import Field
 
@@ -58,11 +58,18 @@ def describe_missing(definition: Definition, job: JobRecord, effects: Container[
     return _describe_call(definition, job.command, job.call, has_first=has_first)
 
 
+def must_have_code(job: JobRecord) -> bool:
+    """Return True if a new release must be able to run `job`.
+
+    That release replaces the periodic jobs, and a dead letter waits for an operator.
+    """
+    return job.state is not JobState.DEAD and not job.name.startswith(PERIODIC_PREFIX)
+
+
 def count_held_jobs(definition: Definition, view: Reader) -> dict[str, int]:
     """Return the numbers of the waiting jobs that this release cannot run, by cause."""
     jobs = (decode_job(data) for _, data in Jobs(view).listed(b""))
-    waiting = (job for job in jobs if job.state is not JobState.DEAD)
-    causes = Counter(describe_missing(definition, job) for job in waiting)
+    causes = Counter(describe_missing(definition, job) for job in jobs if must_have_code(job))
     del causes[""]
     return dict(causes.most_common(_MAX_CAUSES))
 

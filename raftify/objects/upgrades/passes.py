@@ -30,11 +30,11 @@ from msgspec import Struct
 
 from raftify.errors import MalformedMessage, UpgradeRefused
 from raftify.errors.arguments import short_repr
-from raftify.objects.jobs.releases import describe_missing
+from raftify.objects.jobs.releases import describe_missing, must_have_code
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES
-from raftify.objects.store.jobs import PERIODIC_PREFIX, RECORDS, JobState, decode_job
+from raftify.objects.store.jobs import RECORDS, decode_job
 from raftify.objects.store.records import COUNT, Changes, Reader, after_prefix
 from raftify.objects.values.codec import unpack
 from raftify.objects.values.comparison import ClassField
@@ -325,10 +325,7 @@ class CheckJobs(Pass):
                     f"the job {short_repr(job.name)} is a `for_each` on `{job.sweep.table}`, which "
                     f"this release converts. {_JOB_ADVICE}"
                 )
-            # The new release replaces the periodic jobs, and a dead letter waits for an operator.
-            if job.state is JobState.DEAD or job.name.startswith(PERIODIC_PREFIX):
-                continue
-            if missing := describe_missing(self._definition, job):
+            if must_have_code(job) and (missing := describe_missing(self._definition, job)):
                 raise self.refusal(
                     f"the waiting job {short_repr(job.name)} {missing}. {_JOB_ADVICE}, or ship a "
                     "release that keeps that code with its old parameters"
