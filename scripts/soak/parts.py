@@ -61,7 +61,7 @@ class Part:
 _MODULE = ".venv/bin/python -m"
 _PYTEST = r"\d+ (?:passed|failed|errors?)\b[\w ,]*(?= in [\d.]+s)"
 _SIMULATION = r"^\d+ seeds|^faults: \d+|^failed seeds: .*"
-_CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^lost writes: \d+|^linearizable: \w+|[\d,]+ power cuts|[\d,]+ flipped bits"  # noqa: E501 - one pattern
+_CHAOS = r"^\d nodes; .* minutes$|^faults: [\d,]*\d|[\d,]+ writes acknowledged|^lost writes: \d+|^linearizable: \w+|[\d,]+ power cuts|(?<=, )[\d,]+ flipped bits"  # noqa: E501 - one pattern
 
 #: The tests run the snippets of these pages. Other pages of `docs` have the results.
 _PAGES = (

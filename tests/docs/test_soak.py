@@ -196,3 +196,9 @@ def test_the_paths_of_a_part_contain_all_modules_that_it_uses() -> None:
                     missing.add((part.group, str(file)))
                 names += set(module.findall((TOP / file).read_text())) - set(names)
     assert not missing
+
+
+def test_the_summary_of_power_cuts_has_no_line_of_the_progress() -> None:
+    (part,) = (part for part in PARTS if part.name == "power/3")
+    output = "58/60 flipped bits after a stop\ndisks: 213 power cuts, 1,078 flipped bits\n"
+    assert judge(part, 0, output) == ("passed", "213 power cuts; 1,078 flipped bits")
