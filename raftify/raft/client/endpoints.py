@@ -324,14 +324,19 @@ class EndpointTracker:
         return any(self._views[a][0].lacks_isolation for a in self.addresses() if a in self._views)
 
     def describe_answers(self, since: float) -> str:
-        """Describe the last answer of each address since `since`, a time of the event loop."""
-        texts = {address: self._text_since(address, since) for address in self.addresses()}
-        return "; ".join(f"{where} ({text})" for where, text in group_addresses(texts))
+        """Describe the last answer of each address since `since`, a time of the event loop.
 
-    def _text_since(self, address: str, since: float) -> str:
-        answer = self._answers.get(address)
-        is_known = answer and (answer.when >= since or self._has_failed_since(address, since))
-        return answer.text if answer and is_known else _NO_ANSWER
+        It omits the addresses that were not asked, because nothing is known about these machines.
+        """
+        texts = {}
+        for address in self.addresses():
+            answer = self._answers.get(address)
+            if answer and (answer.when >= since or self._has_failed_since(address, since)):
+                texts[address] = answer.text
+            elif address in self._tasks or address == self.leader_address:
+                texts[address] = _NO_ANSWER
+        described = "; ".join(f"{where} ({text})" for where, text in group_addresses(texts))
+        return described or "the time was too short to ask a node"
 
     def _has_failed_since(self, address: str, since: float) -> bool:
         """Return True if the last answer is an error, from at most a moment before `since`."""
