@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from raftify import QueryFailed
+from raftify.concurrency.tasks import settle
 from tests.robustness.bugs.cluster import Cluster
 from tests.robustness.bugs.state import EFFECT_TIMEOUT, TIMERS, Shop
 
@@ -43,7 +44,12 @@ async def _keep_reading(query: Callable[[Shop, int], object], cluster: Cluster, 
             with suppress(QueryFailed):
                 await cluster.reader.read(query, number)
 
-    await asyncio.gather(*map(read, range(_READERS)))
+    # After an error, the other readers must end, too. They would disturb the next bug.
+    readers = [asyncio.create_task(read(number)) for number in range(_READERS)]
+    try:
+        await asyncio.gather(*readers)
+    finally:
+        await settle(*readers)
 
 
 async def _keep_scheduling(command: Callable[[Shop], None], cluster: Cluster, end: float) -> None:
