@@ -333,7 +333,7 @@ class EndpointTracker:
             answer = self._answers.get(address)
             if answer and (answer.when >= since or self._has_failed_since(address, since)):
                 texts[address] = answer.text
-            elif address in self._tasks or address == self.leader_address:
+            elif address in self._tasks:
                 texts[address] = _NO_ANSWER
         described = "; ".join(f"{where} ({text})" for where, text in group_addresses(texts))
         return described or "the time was too short to ask a node"
