@@ -19,6 +19,7 @@ Otherwise a call that has waited for the timer would then wait for the hanging c
 Invariants:
 
 - A pause applies to all commands that have failed recently. Otherwise two of them could alternate.
+- A call that has run before the failed one in its batch does not wait, so it cannot starve.
 - A pause only delays calls. It fails none, and it is not stored.
 - Timers are not counted here. They have a stored pause (`jobs/timers/backoff.py`).
 """

@@ -125,7 +125,7 @@ class Turns:
         timers = [call for call in self._steps if _waits_for_rest(call)]
         steps = [call for call in self._steps if not _waits_for_rest(call)]
         self._steps.clear()
-        has_waited = any(request.monotonic < self._slow_end for _, request in (*calls[:1], *steps))
+        has_waited = any(request.monotonic < self._slow_end for _, request in (*calls, *steps))
         if self._rest is not None or has_waited:
             self._steps.extend(timers)
         else:
