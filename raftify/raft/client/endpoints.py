@@ -156,6 +156,8 @@ class EndpointTracker:
         self._node_ids: dict[str, int] = {}
         #: The tasks in progress. A question to a node has its address as the key.
         self._tasks: dict[str, asyncio.Task[object]] = {}
+        #: By address: when the pending question was sent.
+        self._asked_at: dict[str, float] = {}
         #: By address: the time from which the pending question may have been lost.
         self._overdue_at: dict[str, float] = {}
         #: The seconds that a leader needed for its last answer to a question. `_watch` waits at
@@ -326,17 +328,19 @@ class EndpointTracker:
     def describe_answers(self, since: float) -> str:
         """Describe the last answer of each address since `since`, a time of the event loop.
 
-        It omits the addresses that were not asked, because nothing is known about these machines.
+        It omits the addresses that were not asked, or only a moment ago, because nothing is known
+        about these machines.
         """
+        now = asyncio.get_running_loop().time()
         texts = {}
         for address in self.addresses():
             answer = self._answers.get(address)
             if answer and (answer.when >= since or self._has_failed_since(address, since)):
                 texts[address] = answer.text
-            elif address in self._tasks:
+            elif address in self._tasks and now - self._asked_at[address] >= _ROUND_TIME:
                 texts[address] = _NO_ANSWER
         described = "; ".join(f"{where} ({text})" for where, text in group_addresses(texts))
-        return described or "the time was too short to ask a node"
+        return described or "the time was too short for an answer"
 
     def _has_failed_since(self, address: str, since: float) -> bool:
         """Return True if the last answer is an error, from at most a moment before `since`."""
@@ -484,6 +488,7 @@ class EndpointTracker:
         now = asyncio.get_running_loop().time()
         if address not in self._tasks:
             seconds = self._patience()
+            self._asked_at[address] = now
             self._overdue_at[address] = now + min(seconds / 2, self._config.request_timeout)
             self._start(address, self.ask(address, seconds))
         if now < self._overdue_at[address]:

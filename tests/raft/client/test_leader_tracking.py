@@ -280,6 +280,15 @@ async def test_the_deadline_is_observed_if_no_node_responds() -> None:
 
 
 @virtual_time
+async def test_a_node_is_not_called_down_before_it_had_the_time_to_answer() -> None:
+    cluster = FakeCluster(1)
+    cluster.nodes[1].silent = True
+    async with cluster.client(timeout=0.01) as client:
+        with pytest.raises(NoLeader, match="the time was too short for an answer"):
+            await client.propose(b"x")
+
+
+@virtual_time
 async def test_all_attempts_share_one_deadline() -> None:
     cluster = FakeCluster()
     async with cluster.client() as client:
