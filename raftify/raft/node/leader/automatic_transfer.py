@@ -11,6 +11,7 @@ decides when to transfer, and `LeaderTransfer` does it. At each tick, the leader
    suspect one, if the others have a quorum without it.
 2. It is degraded, and only slow. It transfers after a delay, the *hold-down*, if the other healthy
    voters form a quorum. If its disk or state machine is the cause, much faster voters count, too.
+   If its network is the cause, so do the voters that a healthy one reaches.
 3. It is not degraded, but its `RaftConfig.priority` is negative. When it has led for 2.5 election
    timeouts plus the hold-down, it transfers to a healthy voter that has caught up, runs the same
    program version, and has a higher priority.
@@ -193,6 +194,10 @@ class AutomaticTransfer:
                 # much faster than this leader.
                 among |= {i for i in active if _MUCH_FASTER * _delay(members[i]) < _stall(own)}
             quorum = among
+            if found.kind is ProblemKind.NETWORK:
+                # A healthy voter can be silent on its bad link to this leader.
+                reached = {i for voter in among for i in members[voter].links}
+                quorum = among | {i for i in reached if not self._health.is_suspect(i)}
         else:
             return
         if not is_hanging:

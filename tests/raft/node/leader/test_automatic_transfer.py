@@ -78,10 +78,10 @@ def elections(cluster: SimulatedCluster) -> int:
     return max(node.runtime.state.leader_changes for node in cluster.running()) - 1
 
 
-def delay_links(node: SimulatedNode) -> None:
+def delay_links(node: SimulatedNode, seconds: float = 0.15) -> None:
     for other in ("n2", "n3"):
-        node.cluster.network.set_link(node.name, other, LinkConditions(delay=0.15))
-        node.cluster.network.set_link(other, node.name, LinkConditions(delay=0.15))
+        node.cluster.network.set_link(node.name, other, LinkConditions(delay=seconds))
+        node.cluster.network.set_link(other, node.name, LinkConditions(delay=seconds))
 
 
 def starve(node: SimulatedNode) -> None:
@@ -118,6 +118,37 @@ async def test_a_degraded_leader_transfers_once(
     assert line.levelno == logging.WARNING
     assert f"(node {leader_id(cluster)}): " in line.getMessage()
     assert cause in line.getMessage()
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_leader_with_a_bad_network_transfers_although_a_voter_is_silent(
+    cluster: SimulatedCluster,
+) -> None:
+    """With lost packets, one of the voters is silent most of the time."""
+    async with writing(cluster):
+        for node_id in 2, 3:
+            cluster.nodes[node_id].runtime._probes._can_serve = lambda: False
+        delay_links(cluster.nodes[1])
+        await asyncio.sleep(10)
+        cluster.network.cut("n1", "n3", both_ways=True)
+        await asyncio.sleep(1.5)
+        assert leader_id(cluster) == 1
+        cluster.nodes[2].runtime._probes._can_serve = lambda: True
+        await cluster.until(lambda: leader_id(cluster) == 2, 4)
+
+
+@simulated(raft_config=FEW_HEARTBEATS, logger=LOGGER)
+async def test_a_transfer_waits_for_the_bad_network_of_the_leader(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The messages of a transfer need more than an election timeout."""
+    async with writing(cluster):
+        for seconds in 0.15, 0.6:  # in two steps, because a sudden silence would end the term
+            delay_links(cluster.nodes[1], seconds)
+            await asyncio.sleep(1)
+        await cluster.until(lambda: leader_id(cluster) > 1, 15)
+    assert elections(cluster) == 1
+    assert caplog.text.count("transferring leadership") == 1
 
 
 @pytest.mark.parametrize("case", ["all are slow", "two are slow", "one is down"])
