@@ -337,7 +337,7 @@ class EndpointTracker:
             answer = self._answers.get(address)
             if answer and (answer.when >= since or self._has_failed_since(address, since)):
                 texts[address] = answer.text
-            elif address in self._tasks and now - self._asked_at[address] >= _ROUND_TIME:
+            elif address in self._tasks and now - self._asked_at[address] >= SILENCE:
                 texts[address] = _NO_ANSWER
         described = "; ".join(f"{where} ({text})" for where, text in group_addresses(texts))
         return described or "the time was too short for an answer"

@@ -53,16 +53,12 @@ from raftify.core.types import INVALID_ID, Role
 from raftify.errors import NotLeader, OutcomeUnknown, RaftifyError, TransferRejected
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import label_of
-from raftify.raft.wire.problem import ProblemKind
 from raftify.raft.wire.report import MemberHealth
 
 #: Election timeouts for which a voter is not ready after a transfer to it has failed.
 _FAILURE_MEMORY: Final = 10
 #: Flushes of a target before it requests votes: one in progress, the last entries, and its vote.
 _FLUSHES_PER_TRANSFER: Final = 3
-#: Election timeouts for a transfer from a leader with a bad network. TCP needs 3 s for a packet
-#: that is lost four times in a row.
-_BAD_NETWORK_TIMEOUTS: Final = 4
 #: The values of a member without a health probe: it can lead, and has the priority 0.
 _NO_PROBE: Final = MemberHealth()
 
@@ -162,7 +158,7 @@ class LeaderTransfer:
         Raises:
             TransferRejected: `to` is not a voter or is stopping, or no other voter is active.
             OutcomeUnknown: `to` did not become leader within one election timeout (more if the
-                disks or the network of this node are slow), or another node was elected.
+                disks are slow), or another node was elected.
             DeadlineExceeded: not finished within `timeout` seconds.
         """
         if to == self._state.node_id and self._state.is_leader:
@@ -218,16 +214,13 @@ class LeaderTransfer:
     def _election_timeouts(self, to: int) -> int:
         """Return the number of election timeouts after which the core aborts a transfer to `to`.
 
-        It is more than 1 only if the disks of both nodes are slow, or the network of this leader is
-        bad. If only the target is slow, it is not worth a longer stop of the writes.
+        It is more than 1 only if the disks of both nodes are slow. If only the target's disk is
+        slow, the target is not worth a longer stop of the writes.
         """
         members, config = self._health.members, self._config
         flushes = (members.get(i, _NO_PROBE).disk_seconds or 0 for i in (to, self._state.node_id))
         seconds = _FLUSHES_PER_TRANSFER * min(*flushes, config.disk_stall_timeout)
-        timeouts = 1 + round(seconds / config.election_timeout)
-        if self._health.is_degraded(self._state.node_id, ProblemKind.NETWORK):
-            return max(timeouts, _BAD_NETWORK_TIMEOUTS)
-        return timeouts
+        return 1 + round(seconds / config.election_timeout)
 
     def _is_stopping(self, node_id: int) -> bool:
         """Return True if a member is stopping and still connected. Later, it may be restarting."""
@@ -267,7 +260,7 @@ class LeaderTransfer:
         target = label_of(state.membership, to)
         # `version_of` is None after the connection to a member has failed.
         was_connected = self._activity.version_of(to) is not None
-        why = "in time"
+        why = "within one election timeout"
 
         def is_lost() -> bool:
             is_disconnected = was_connected and self._activity.version_of(to) is None
