@@ -11,7 +11,7 @@ decides when to transfer, and `LeaderTransfer` does it. At each tick, the leader
    suspect one, if the others have a quorum without it.
 2. It is degraded, and only slow. It transfers after a delay, the *hold-down*, if the other healthy
    voters form a quorum. If its disk or state machine is the cause, much faster voters count, too.
-   If its network is the cause, so do the voters that a healthy one reaches.
+   If its network loses messages, so do the voters that a healthy one reaches.
 3. It is not degraded, but its `RaftConfig.priority` is negative. When it has led for 2.5 election
    timeouts plus the hold-down, it transfers to a healthy voter that has caught up, runs the same
    program version, and has a higher priority.
@@ -36,7 +36,8 @@ minute would move the leadership each time.
 Invariants:
 
 - A failed transfer stops writes for about an election timeout. So the time between repeated
-  attempts doubles, from 2 up to 32 election timeouts.
+  attempts doubles, from 2 up to 32 election timeouts. If the leader's network loses messages, a
+  transfer can take three election timeouts more, and the next attempt is later by the same time.
 - A leader transfers only to a voter whose probe says that it can lead, unless its disk hangs.
 - No attempt starts while another transfer runs or the node is quitting.
 - A leader that is not degraded and has a priority of 0 or more stays, also if another voter has a
@@ -69,6 +70,9 @@ _FRESH_PROBES: Final = 2.5
 _MEASURED_LINKS: Final = 6
 #: The longest time between two attempts. A failed one stops writes for an election timeout.
 _MAX_RETRY: Final = 32
+#: The additional time for a transfer if the leader's network loses messages. TCP needs 3 s for a
+#: packet that is lost four times in a row.
+_RETRANSMISSIONS: Final = 3
 #: The value of `_retry` after the third attempt in a row. A leader whose disk hangs then steps down
 #: instead of trying again.
 _LAST_RETRY: Final = 8
@@ -181,6 +185,8 @@ class AutomaticTransfer:
         context, members = self._context, self._health.members
         own = members[self._state.node_id]
         active = self._transfer.active_voters().keys() & members.keys()
+        # A steady delay of the network is only a warning.
+        is_lossy = found.kind is ProblemKind.NETWORK and not found.is_warning
         is_hanging = (own.disk_seconds or 0) > context.config.disk_stall_timeout
         if is_hanging or own.blocked_seconds > STUCK_SECONDS:
             # This leader completes no write, so a slow voter is better, too. The target can also
@@ -194,7 +200,7 @@ class AutomaticTransfer:
                 # much faster than this leader.
                 among |= {i for i in active if _MUCH_FASTER * _delay(members[i]) < _stall(own)}
             quorum = among
-            if found.kind is ProblemKind.NETWORK:
+            if is_lossy:
                 # A healthy voter can be silent on its bad link to this leader.
                 reached = {i for voter in among for i in members[voter].links}
                 quorum = among | {i for i in reached if not self._health.is_suspect(i)}
@@ -209,7 +215,7 @@ class AutomaticTransfer:
         elif to:
             target = label_of(self._state.membership, to)
             context.logger.warning("transferring leadership to %s: %s", target, found.text)
-            self._start(to, now)
+            self._start(to, now, _RETRANSMISSIONS if is_lossy else 0)
 
     def _needs_election(self, to: int, now: float) -> bool:
         """Return True if this leader, whose disk hangs, should step down instead of transferring.
@@ -248,12 +254,13 @@ class AutomaticTransfer:
         """Return True if an attempt at `now` follows the last one so soon that it is a retry."""
         return now - self._next_attempt < _MAX_RETRY * self._unit
 
-    def _start(self, to: int, now: float) -> None:
+    def _start(self, to: int, now: float, extra_timeouts: int = 0) -> None:
         """Start a transfer to `to` in a task, and set the earliest time of the next attempt."""
         self.attempts += 1
         self._retry = min(2 * self._retry, _MAX_RETRY) if self._is_repeated(now) else 2
-        self._next_attempt = now + self._retry * self._unit
-        task = asyncio.create_task(self._transfer.transfer_to_best(among={to}))
+        self._next_attempt = now + (self._retry + extra_timeouts) * self._unit
+        attempt = self._transfer.transfer_to_best(among={to}, extra_timeouts=extra_timeouts)
+        task = asyncio.create_task(attempt)
         self._context.background.add(task, "transfer leadership")
 
 

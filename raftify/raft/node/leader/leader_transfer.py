@@ -166,19 +166,25 @@ class LeaderTransfer:
         return await self._transfer(lambda: to or self.choose(), timeout)
 
     async def transfer_to_best(
-        self, *, timeout: float | None = None, among: Collection[int] | None = None
+        self,
+        *,
+        timeout: float | None = None,
+        among: Collection[int] | None = None,
+        extra_timeouts: int = 0,
     ) -> None:
         """Transfer leadership to `choose(among)`, if this node leads.
 
-        Make one attempt of at most `timeout` seconds, and ignore a failure.
+        Make one attempt of at most `timeout` seconds, and ignore a failure. The core aborts it
+        `extra_timeouts` election timeouts later than usual.
         """
         if not self._state.is_leader:
             return
         # The core aborts the transfer after this time, and the next election may take as long.
-        limit = 2 * self._election_timeouts(self.choose(among)) * self._config.election_timeout
+        timeouts = self._election_timeouts(self.choose(among)) + extra_timeouts
+        limit = 2 * timeouts * self._config.election_timeout
         limit = limit if timeout is None else min(limit, timeout)
         with suppress(RaftifyError):
-            await self._transfer(lambda: self.choose(among), limit)
+            await self._transfer(lambda: self.choose(among), limit, extra_timeouts)
 
     async def transfer_unless_recent(
         self, *, timeout: float | None = None, among: Collection[int] | None = None
@@ -245,14 +251,16 @@ class LeaderTransfer:
                 "another voter, or wait for its restart"
             )
 
-    async def _transfer(self, choose: Callable[[], int], timeout: float) -> int:
+    async def _transfer(
+        self, choose: Callable[[], int], timeout: float, extra_timeouts: int = 0
+    ) -> int:
         """Transfer leadership to the result of `choose`, which runs on the task of RaftLoop."""
         state = self._state
 
         def start(future: asyncio.Future[int], _deadline: float) -> None:
             to = choose()
             self._check_target(to)
-            self._raw.transfer_leader(to, self._election_timeouts(to))
+            self._raw.transfer_leader(to, self._election_timeouts(to) + extra_timeouts)
             future.set_result(to)
 
         deadline = Deadline(timeout)

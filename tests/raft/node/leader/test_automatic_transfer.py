@@ -15,6 +15,8 @@ from random import Random
 
 import pytest
 
+from raftify.core.handlers import leader as leader_handlers
+from raftify.core.handlers import replication
 from raftify.core.raw_node import RawNode
 from raftify.errors import (
     ConfigError,
@@ -30,6 +32,8 @@ from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated, until
 
 LOGGER = logging.getLogger("test.transfer")
+DISTANT = LinkConditions(delay=0.15)
+LOSSY = LinkConditions(retransmit=0.2)
 
 
 @dataclass
@@ -78,10 +82,10 @@ def elections(cluster: SimulatedCluster) -> int:
     return max(node.runtime.state.leader_changes for node in cluster.running()) - 1
 
 
-def delay_links(node: SimulatedNode, seconds: float = 0.15) -> None:
+def set_links(node: SimulatedNode, conditions: LinkConditions) -> None:
     for other in ("n2", "n3"):
-        node.cluster.network.set_link(node.name, other, LinkConditions(delay=seconds))
-        node.cluster.network.set_link(other, node.name, LinkConditions(delay=seconds))
+        node.cluster.network.set_link(node.name, other, replace(conditions))
+        node.cluster.network.set_link(other, node.name, replace(conditions))
 
 
 def starve(node: SimulatedNode) -> None:
@@ -97,7 +101,7 @@ FAULTS: dict[str, tuple[Callable[[SimulatedNode], object], str, float]] = {
     "hanging disk": (lambda node: node.stall(), "slow disk", 3.6),
     "stuck apply": (lambda node: node.stall(disk=False), "stuck state machine", 4.6),
     "starved": (starve, "is starved", 2),
-    "distant": (delay_links, "the network of", 2),
+    "distant": (lambda node: set_links(node, DISTANT), "the network of", 2),
 }
 
 
@@ -120,16 +124,21 @@ async def test_a_degraded_leader_transfers_once(
     assert cause in line.getMessage()
 
 
+async def slow_network(cluster: SimulatedCluster, conditions: LinkConditions) -> None:
+    """Change the links of node 1, and wait until it knows that. No other node can lead."""
+    for node_id in 2, 3:
+        cluster.nodes[node_id].runtime._probes._can_serve = lambda: False
+    set_links(cluster.nodes[1], conditions)
+    await asyncio.sleep(14)
+    assert leader_id(cluster) == 1
+
+
 @simulated(raft_config=FEW_HEARTBEATS)
-async def test_a_leader_with_a_bad_network_transfers_although_a_voter_is_silent(
+async def test_a_leader_that_loses_messages_transfers_although_a_voter_is_silent(
     cluster: SimulatedCluster,
 ) -> None:
-    """With lost packets, one of the voters is silent most of the time."""
     async with writing(cluster):
-        for node_id in 2, 3:
-            cluster.nodes[node_id].runtime._probes._can_serve = lambda: False
-        delay_links(cluster.nodes[1])
-        await asyncio.sleep(10)
+        await slow_network(cluster, LOSSY)
         cluster.network.cut("n1", "n3", both_ways=True)
         await asyncio.sleep(1.5)
         assert leader_id(cluster) == 1
@@ -137,18 +146,28 @@ async def test_a_leader_with_a_bad_network_transfers_although_a_voter_is_silent(
         await cluster.until(lambda: leader_id(cluster) == 2, 4)
 
 
-@simulated(raft_config=FEW_HEARTBEATS, logger=LOGGER)
-async def test_a_transfer_waits_for_the_bad_network_of_the_leader(
-    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+@pytest.mark.parametrize(("conditions", "seconds"), [(LOSSY, 4), (DISTANT, 1)], ids=str)
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_transfer_waits_for_retransmissions_and_writes_continue_after_a_failure(
+    cluster: SimulatedCluster,
+    monkeypatch: pytest.MonkeyPatch,
+    conditions: LinkConditions,
+    seconds: float,
 ) -> None:
-    """The messages of a transfer need more than an election timeout."""
+    for module in leader_handlers, replication:
+        monkeypatch.setattr(module, "send_timeout_now", lambda *_: None)
+    raw = cluster.nodes[1].runtime.context.raw
     async with writing(cluster):
-        for seconds in 0.15, 0.6:  # in two steps, because a sudden silence would end the term
-            delay_links(cluster.nodes[1], seconds)
-            await asyncio.sleep(1)
-        await cluster.until(lambda: leader_id(cluster) > 1, 15)
-    assert elections(cluster) == 1
-    assert caplog.text.count("transferring leadership") == 1
+        await slow_network(cluster, conditions)
+        for node_id in 2, 3:
+            cluster.nodes[node_id].runtime._probes._can_serve = lambda: True
+        times = []
+        for is_running in True, False, True:
+            await cluster.until(lambda wanted=is_running: bool(raw.lead_transferee) == wanted, 10)
+            times.append(cluster.now)
+    start, end, next_start = times
+    assert end - start == pytest.approx(seconds, abs=0.2)
+    assert next_start - end > 0.8
 
 
 @pytest.mark.parametrize("case", ["all are slow", "two are slow", "one is down"])
