@@ -13,6 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import closing, nullcontext, suppress
 from functools import partial
+from operator import itemgetter
 from typing import Any, cast
 
 from raftify import ChangesLost, Cluster, Config, Lease, RaftifyError, WaitTimeout
@@ -47,6 +48,9 @@ class FaultRun:
         self.seen: dict[str, list[int]] = {node.name: [] for node in self.world.running()}
         self.wild_until = -math.inf
         self.isolated: object = None
+        #: The applied index and the state of each node at its crash. A leader can have acknowledged
+        #: a renewal that the others apply only after their next election.
+        self.crashed: list[tuple[int, Coordination]] = []
         self.next_holder: asyncio.Future[SimulatedNode[Any]] | None = None
         #: The highest revision of the cluster before the recovery.
         self.lost_revision = 0
@@ -179,8 +183,8 @@ class FaultRun:
             return
         for _, process, lease in self.holders:
             if process.alive and not process.paused and not lease.lost.is_set():
-                newest = max(self.world.running(), key=lambda node: node.runtime.state.applied)
-                state = newest.machine.state
+                states = [*map(_applied_state, self.world.running()), *self.crashed]
+                _, state = max(states, key=itemgetter(0))
                 stored = state.leases.get(cast("OwnKey", lease._own).lease)
                 left = stored.deadline - state.clock.elapsed if stored else 0
                 relied = process.run(lease._validity.remaining)
@@ -233,8 +237,11 @@ class FaultRun:
             self.world.network.cut(node.name, nodes[nodes.index(node) - 1].name)
         elif fault == "delay":
             self.world.network.set_conditions(LinkConditions(delay=random.choice([0.03, 0.06])))
+        elif fault == "crash":
+            self.crashed.append(_applied_state(node))
+            node.crash()
         else:
-            getattr(node, fault)()
+            node.pause()
         self.faults[fault] += 1
         await asyncio.sleep(3 * TTL if fault == "isolate holder" else random.uniform(0.5, 3 * TTL))
         self.world.heal()
@@ -290,6 +297,10 @@ class FaultRun:
         versions = [kv.mod_revision for kv in writes if kv.key.startswith(b"maps/")]
         self.check("complete watches", all(seen == versions for seen in self.seen.values()))
         self.check("nothing remains", not state.leases and not state._first(b"queues/q/items/"))
+
+
+def _applied_state(node: SimulatedNode[Any]) -> tuple[int, Coordination]:
+    return node.runtime.state.applied, node.machine.state
 
 
 def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
