@@ -160,9 +160,9 @@ async def control_frame_floods(target: Target, random: Random) -> None:
             for _ in range(2_000):
                 stream = connection.call("GetPeers")
                 connection.send(frame(RST_STREAM, 0, stream, cancel))
-            for _ in range(2_000):
-                connection.send(frame(PING, 0, 0, bytes(8)))
-                connection.send(frame(SETTINGS, 0, 0, b""))
+                # The regular client shares this event loop. It must wait only for the node.
+                await asyncio.sleep(0)
+            connection.send(2_000 * (frame(PING, 0, 0, bytes(8)) + frame(SETTINGS, 0, 0, b"")))
             with suppress(TimeoutError):
                 async with asyncio.timeout(target.hold):
                     await connection.flush()
