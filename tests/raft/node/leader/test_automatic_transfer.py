@@ -161,11 +161,12 @@ async def test_a_transfer_waits_for_retransmissions_and_writes_continue_after_a_
         await slow_network(cluster, conditions)
         for node_id in 2, 3:
             cluster.nodes[node_id].runtime._probes._can_serve = lambda: True
-        times = []
-        for is_running in True, False, True:
-            await cluster.until(lambda wanted=is_running: bool(raw.lead_transferee) == wanted, 10)
-            times.append(cluster.now)
-    start, end, next_start = times
+        await cluster.until(lambda: bool(raw.lead_transferee), 10)
+        start = cluster.now
+        await cluster.until(lambda: not raw.lead_transferee, 10)
+        end = cluster.now
+        await cluster.until(lambda: bool(raw.lead_transferee), 10)
+        next_start = cluster.now
     assert end - start == pytest.approx(seconds, abs=0.2)
     assert next_start - end > 0.8
 
