@@ -375,7 +375,6 @@ async def test_a_full_disk_of_the_receiver(
 async def test_a_blocked_receiver_causes_a_timeout(
     pair: tuple[Running, Running], monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(snapshot_sender, "_PROGRESS_TIMEOUT", 0.2)
     one, two = pair
     release = threading.Event()
 
@@ -384,9 +383,14 @@ async def test_a_blocked_receiver_causes_a_timeout(
 
     monkeypatch.setattr(two.node, "create_snapshot_sink", stuck)
     data = bytes(64 << 20)  # much more than gRPC buffers, so that a write must wait
-    one.node.snapshot_bytes = data
+    held = _BlockedFile(data)
+    one.node.open_file = lambda: held
     try:
         one.transport.send([snapshot_message(2, 1, data)])
+        assert await asyncio.to_thread(held.reached.wait, PATIENCE)
+        # Not earlier: the timeout also limits the handshake, which is slow on a busy machine.
+        monkeypatch.setattr(snapshot_sender, "_PROGRESS_TIMEOUT", 0.2)
+        held.release.set()
         await one.node.until(lambda: one.node.snapshots)
     finally:
         release.set()
