@@ -11,6 +11,7 @@ from raftify.core.handlers.election import hup
 from raftify.core.handlers.read_index import record_read_ack
 from raftify.core.handlers.replication import (
     bcast_append,
+    is_ready_transferee,
     send_append,
     send_timeout_now,
     update_committed,
@@ -148,6 +149,9 @@ def handle_heartbeat_response(core: RaftCore, message: Message) -> None:
     progress.recent_active = True
     if not message.pause_appends:
         _resume_appends(core, message, progress)
+    if is_ready_transferee(core, message.from_, progress):
+        # The first request can be lost, and writes wait until the transfer ends.
+        send_timeout_now(core, message.from_)
     if message.context and core.read_only.option is ReadOnlyOption.SAFE:
         record_read_ack(core, message.from_, message.context)
 
@@ -198,7 +202,7 @@ def handle_transfer_leader_as_leader(core: RaftCore, message: Message) -> None:
         return
     core.election_elapsed = 0
     core.lead_transferee = transferee
-    if progress.matched == core.raft_log.last_index():
+    if is_ready_transferee(core, transferee, progress):
         send_timeout_now(core, transferee)
     else:
         send_append(core, transferee)

@@ -209,7 +209,7 @@ def handle_append_response(core: RaftCore, message: Message) -> None:
         send_append(core, message.from_)
     # The response may have freed several inflight slots.
     send_append_aggressively(core, message.from_)
-    if message.from_ == core.lead_transferee and progress.matched == core.raft_log.last_index():
+    if is_ready_transferee(core, message.from_, progress):
         send_timeout_now(core, message.from_)
 
 
@@ -263,6 +263,11 @@ def _on_rejected(core: RaftCore, message: Message, progress: Progress) -> None:
         bcast_append(core)
     elif accepted:
         send_append(core, message.from_)
+
+
+def is_ready_transferee(core: RaftCore, node_id: int, progress: Progress) -> bool:
+    """Return True if a follower is the target of the running transfer, and has all entries."""
+    return node_id == core.lead_transferee and progress.matched == core.raft_log.last_index()
 
 
 def send_timeout_now(core: RaftCore, to: int) -> None:

@@ -84,6 +84,27 @@ def test_a_transfer_has_a_full_election_timeout() -> None:
     assert leader.lead_transferee is None
 
 
+def test_a_lost_timeout_now_is_sent_again_after_a_heartbeat() -> None:
+    network = Network.of(VOTERS)
+    network.elect(1)
+    network.isolate(3)
+    network[1].raw.transfer_leader(3)
+    network.settle()
+    network.recover()
+    network.tick(1, network.raft(1).heartbeat_timeout)
+    assert network.leaders() == [3]
+
+
+@pytest.mark.parametrize("sender", [2, 3], ids=["another voter", "the lagging transferee"])
+def test_other_heartbeat_responses_cause_no_timeout_now(sender: int) -> None:
+    raw = new_raw_node(initial_storage(VOTERS))
+    make_leader(raw)
+    acknowledge_append(raw, 2, raw.raft.raft_log.last_index())
+    raw.transfer_leader(3)
+    raw.step(Message(MessageType.HEARTBEAT_RESPONSE, from_=sender, term=raw.raft.term))
+    assert MessageType.TIMEOUT_NOW not in {m.msg_type for m in take_messages(raw)}
+
+
 def test_transfer_to_a_follower_that_needs_a_snapshot() -> None:
     network = Network.of(VOTERS)
     network.elect(1)
