@@ -12,8 +12,11 @@ same reason, a node answers callers that its membership lacks, such as a leader 
 while the node was down.
 
 Addresses are also *suggested* by answers of `Discovery` and by join tickets. At the start, those in
-`Config.initial_peers` replace the ones in the membership. If a joining node has the address of an
-older id, as after a lost disk, the transport gets only the joining node.
+`Config.initial_peers` replace the ones in the membership.
+
+After a lost disk, a joining node has the address of an older id. Only one of them can run there, so
+the transport gets only one: the joining node at first, and then the one that has last sent a
+handshake. The old disk can return, and its vote may be needed for a majority.
 
 Invariants:
 
@@ -67,6 +70,8 @@ class PeerAddresses:
         self._reported: dict[int, tuple[str, str]] = {}
         #: By id: when the last handshake of a member was checked.
         self._handshake_at: dict[int, float] = {}
+        #: By id and address of a joining node: the member that runs at this address.
+        self._running_at: dict[tuple[int, str], int] = {}
         # All nodes of a static cluster may be restarted at other addresses at the same time.
         for node_id, peer in (configured or {}).items():
             if state.membership.address_of(node_id) not in ("", peer.address):
@@ -91,17 +96,30 @@ class PeerAddresses:
         for node_id, member in members.items():
             address, _ = self._reported.get(node_id, (member.address_for_members, ""))
             peers[node_id] = replace(member, address=address)
-        # A machine that lost its disk joins at the address of its old id, which no longer exists.
-        # Only the new id gets that address.
-        joining = {peer.address: i for i, peer in peers.items() if peer.is_joining}
-        self._transport.update_peers(
-            {i: peer for i, peer in peers.items() if joining.get(peer.address, i) == i}
-        )
+        self._transport.update_peers(self._select_running(peers))
+
+    def _select_running(self, peers: Mapping[int, Peer]) -> dict[int, Peer]:
+        """Return `peers` with only one id for each address of a joining node."""
+        joining = [(i, peer.address) for i, peer in peers.items() if peer.is_joining]
+        known = {
+            (joining_id, address): node_id
+            for (joining_id, address), node_id in self._running_at.items()
+            if node_id in self._state.membership.peers and peers[node_id].address == address
+        }
+        self._running_at = {(i, address): known.get((i, address), i) for i, address in joining}
+        running = {address: node_id for (_, address), node_id in self._running_at.items()}
+        return {i: peer for i, peer in peers.items() if running.get(peer.address, i) == i}
 
     def record_address(self, node_id: int, address: str) -> None:
         """Use `address` for node `node_id`, which has sent it in a valid handshake."""
         self._handshake_at[node_id] = asyncio.get_running_loop().time()
-        if self._record(node_id, address):
+        has_changed = self._record(node_id, address)
+        for (joining_id, shared), running_id in self._running_at.items():
+            is_other = shared == address and running_id != node_id
+            if is_other and node_id in self._state.membership.peers:
+                self._running_at[joining_id, shared] = node_id
+                has_changed = True
+        if has_changed:
             self.publish()
 
     def suggest_address(self, node_id: int, address: str) -> None:

@@ -176,3 +176,30 @@ async def test_an_accepted_learner_demands_a_proof(cluster: SimulatedCluster) ->
     )
     assert (expected_before, context.state.expects_proof) == (False, True)
     await cluster.until(lambda: node.id in membership(node).conf_state.voters)
+
+
+@pytest.mark.parametrize("is_needed", [False, True], ids=["with a leader", "for the majority"])
+@with_machines()
+async def test_an_old_disk_returns_while_its_replacement_is_a_learner(
+    cluster: SimulatedCluster[Journal], is_needed: bool
+) -> None:
+    """Both ids have one address. The members must send to the id that runs there now."""
+    machines = add_machines(cluster)
+    await start(*machines)
+    leader = next(machine for machine in machines if machine.leads)
+    follower, machine = (other for other in machines if other is not leader)
+    old_id, old_disk = machine.id, machine.wipe()
+    machine.start()
+    machine.stall(disk=False)  # it applies nothing, so it is not promoted
+    for member in (leader, follower):
+        await member.raft.wait().until(lambda metrics: bool(metrics.membership.conf_state.learners))
+    machine.wipe()
+    machine.unstall()
+    machine.mount(old_disk)
+    if is_needed:
+        leader.crash()
+    await start(machine)
+    assert machine.id == old_id
+    assert await can_write(machine)
+    await follower.raft.wait().until(lambda metrics: not metrics.membership.conf_state.learners)
+    assert old_id in membership(follower).conf_state.voters
