@@ -76,16 +76,16 @@ fix: $(DEV) ## format the code, and fix linter errors where possible
 	$(BIN)/ruff format .
 	$(BIN)/ruff check --fix .
 
-SIM_full := tests.robustness.simulation \
-  $(if $(SEED),--seed $(SEED) --trace sim-results/$(SEED).txt --drawing sim-results/$(SEED).html,--seeds $(SEEDS))
-SIM_focused := tests.robustness.simulation.focused.run --seeds $(SEEDS)
-SIM_core := tests.robustness.simulation.core.core_run --seeds $(SEEDS)
-SIM_start := tests.raft.node.start.lifecycle_run --seeds $(SEEDS)
-SIM_objects := tests.robustness.simulation.objects.cluster_run \
-  $(if $(SEED),--seed $(SEED) --trace sim-results/objects-$(SEED).txt,--seeds $(SEEDS))
-SIM_releases := tests.robustness.simulation.objects.release_run \
-  $(if $(SEED),--seed $(SEED) --trace sim-results/releases-$(SEED).txt,--seeds $(SEEDS))
-SIM_coordination := tests.coordination.fault_run --seeds $(SEEDS)
+# The arguments that select the seeds. $(1) begins the name of the trace of a single seed.
+seeds = $(if $(SEED),--seed $(SEED) --trace sim-results/$(1)$(SEED).txt,--seeds $(SEEDS))
+SIM_full := tests.robustness.simulation $(call seeds,) \
+  $(if $(SEED),--drawing sim-results/$(SEED).html)
+SIM_focused := tests.robustness.simulation.focused.run $(call seeds,focused-)
+SIM_core := tests.robustness.simulation.core.core_run $(call seeds,core-)
+SIM_start := tests.raft.node.start.lifecycle_run $(call seeds,start-)
+SIM_objects := tests.robustness.simulation.objects.cluster_run $(call seeds,objects-)
+SIM_releases := tests.robustness.simulation.objects.release_run $(call seeds,releases-)
+SIM_coordination := tests.coordination.fault_run $(call seeds,coordination-)
 SIM_mutants := scripts.mutation.run
 
 sim: $(DEV) ## randomized fault runs in virtual time; KIND=full, focused, core, start, objects, releases, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
