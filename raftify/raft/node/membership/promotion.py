@@ -99,8 +99,11 @@ class JoiningMembers:
     def _has_contact(self, node_id: int) -> bool:
         """Return True if this leader has received a message from `node_id`, and not long ago.
 
-        `is_inactive` alone is not sufficient: a new leader sees no member as inactive.
+        `is_inactive` alone is not sufficient: a new leader sees no member as inactive. The
+        leader itself is an earlier id if its old disk has returned, and has won an election.
         """
+        if node_id == self._state.node_id:
+            return True
         now = asyncio.get_running_loop().time()
         has_called = self._activity.last_contact_as_leader(node_id, now) is not None
         return has_called and not self._is_inactive(node_id)

@@ -16,7 +16,8 @@ Addresses are also *suggested* by answers of `Discovery` and by join tickets. At
 
 After a lost disk, a joining node has the address of an older id. Only one of them can run there, so
 the transport gets only one: the joining node at first, and then the one that has last sent a
-handshake. The old disk can return, and its vote may be needed for a majority.
+handshake. The old disk can return, and its vote may be needed for a majority. A caller that the
+membership lacks is always answered, because it can be a still newer id of that machine.
 
 Invariants:
 
@@ -92,23 +93,23 @@ class PeerAddresses:
             if node_id in members and members[node_id].address_for_members == before
         }
         self._handshake_at = {i: at for i, at in self._handshake_at.items() if i in members}
-        peers = {**self._non_members}
+        current = {}
         for node_id, member in members.items():
             address, _ = self._reported.get(node_id, (member.address_for_members, ""))
-            peers[node_id] = replace(member, address=address)
-        self._transport.update_peers(self._select_running(peers))
+            current[node_id] = replace(member, address=address)
+        self._transport.update_peers({**self._non_members, **self._select_running(current)})
 
-    def _select_running(self, peers: Mapping[int, Peer]) -> dict[int, Peer]:
-        """Return `peers` with only one id for each address of a joining node."""
-        joining = [(i, peer.address) for i, peer in peers.items() if peer.is_joining]
+    def _select_running(self, members: Mapping[int, Peer]) -> dict[int, Peer]:
+        """Return `members` with only one id for each address of a joining node."""
+        joining = [(i, peer.address) for i, peer in members.items() if peer.is_joining]
         known = {
             (joining_id, address): node_id
             for (joining_id, address), node_id in self._running_at.items()
-            if node_id in self._state.membership.peers and peers[node_id].address == address
+            if node_id in members and members[node_id].address == address
         }
         self._running_at = {(i, address): known.get((i, address), i) for i, address in joining}
         running = {address: node_id for (_, address), node_id in self._running_at.items()}
-        return {i: peer for i, peer in peers.items() if running.get(peer.address, i) == i}
+        return {i: peer for i, peer in members.items() if running.get(peer.address, i) == i}
 
     def record_address(self, node_id: int, address: str) -> None:
         """Use `address` for node `node_id`, which has sent it in a valid handshake."""

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import ConfChangeRejected, DeadlineExceeded, StateMachineError
+from raftify.raft.node.membership.promotion import JoiningMembers
 from raftify.raft.node.start.join import ask_to_join
 from raftify.raft.wire.records import encode_peers
 from raftify.raft.wire.report import RunningState
@@ -24,6 +25,13 @@ from tests.support.lifecycle import (
     with_machines,
 )
 from tests.support.simulation import membership, simulated
+
+
+async def wait_for_learner(*machines: Machine) -> None:
+    for machine in machines:
+        await machine.raft.wait().until(
+            lambda metrics: bool(metrics.membership.conf_state.learners)
+        )
 
 
 async def check_learner(learner: Machine, leader: Machine) -> None:
@@ -98,7 +106,7 @@ async def test_a_node_that_cannot_restore_the_state_does_not_become_a_voter(
     wrong.start()
     wrong.machine.restore = Mock(side_effect=ValueError("another program"))  # type: ignore[method-assign]
     wrong.stall(disk=False)
-    await first.raft.wait().until(lambda metrics: bool(metrics.membership.conf_state.learners))
+    await wait_for_learner(first)
     await start(right)
     wrong.unstall()
     with pytest.raises(StateMachineError, match="another program"):
@@ -178,28 +186,72 @@ async def test_an_accepted_learner_demands_a_proof(cluster: SimulatedCluster) ->
     await cluster.until(lambda: node.id in membership(node).conf_state.voters)
 
 
+async def interrupt_replacement(machines: list[Machine]) -> tuple[Machine, Machine]:
+    """Let a follower join with a new disk, and mount its old disk before the promotion.
+
+    Returns the leader and that machine, which does not run.
+    """
+    await start(*machines)
+    leader = next(machine for machine in machines if machine.leads)
+    follower, machine = (other for other in machines if other is not leader)
+    old_disk = machine.wipe()
+    machine.start()
+    machine.stall(disk=False)  # it applies nothing, so it is not promoted
+    await wait_for_learner(leader, follower)
+    machine.wipe()
+    machine.unstall()
+    machine.mount(old_disk)
+    return leader, machine
+
+
+async def check_old_id_stays(machine: Machine) -> None:
+    assert await can_write(machine)
+    await machine.raft.wait().until(lambda metrics: not metrics.membership.conf_state.learners)
+    assert membership(machine).conf_state.voters == (1, 2, 3)
+
+
 @pytest.mark.parametrize("is_needed", [False, True], ids=["with a leader", "for the majority"])
 @with_machines()
 async def test_an_old_disk_returns_while_its_replacement_is_a_learner(
     cluster: SimulatedCluster[Journal], is_needed: bool
 ) -> None:
     """Both ids have one address. The members must send to the id that runs there now."""
-    machines = add_machines(cluster)
-    await start(*machines)
-    leader = next(machine for machine in machines if machine.leads)
-    follower, machine = (other for other in machines if other is not leader)
-    old_id, old_disk = machine.id, machine.wipe()
-    machine.start()
-    machine.stall(disk=False)  # it applies nothing, so it is not promoted
-    for member in (leader, follower):
-        await member.raft.wait().until(lambda metrics: bool(metrics.membership.conf_state.learners))
-    machine.wipe()
-    machine.unstall()
-    machine.mount(old_disk)
+    leader, machine = await interrupt_replacement(add_machines(cluster))
     if is_needed:
         leader.crash()
     await start(machine)
-    assert machine.id == old_id
-    assert await can_write(machine)
-    await follower.raft.wait().until(lambda metrics: not metrics.membership.conf_state.learners)
-    assert old_id in membership(follower).conf_state.voters
+    await check_old_id_stays(machine)
+
+
+@with_machines()
+async def test_an_old_disk_that_leads_removes_its_replacement(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    leader, machine = await interrupt_replacement(add_machines(cluster))
+    # No leader removes the learner before the transfer.
+    with patch.object(JoiningMembers, "_has_contact", return_value=False):
+        await start(machine)
+        await leader.raft.transfer_leader(machine.id)
+        assert membership(machine).conf_state.learners
+    await check_old_id_stays(machine)
+
+
+@with_machines()
+async def test_an_outdated_member_answers_a_newer_id_at_the_address_of_a_learner(
+    cluster: SimulatedCluster[Journal],
+) -> None:
+    *members, machine = add_machines(cluster, "ABCD", known="ABC")
+    await start(*members)
+    leader = next(member for member in members if member.leads)
+    outdated = next(member for member in members if member is not leader)
+    machine.start()
+    machine.stall(disk=False)
+    await wait_for_learner(*members)
+    await outdated.stop()
+    machine.wipe()
+    machine.unstall()
+    await start(machine)
+    await leader.raft.transfer_leader(machine.id)
+    await start(outdated)
+    assert machine.leads
+    assert machine.id in membership(outdated).conf_state.voters
