@@ -12,6 +12,7 @@ is behind" remains, because the disk of the leader does not delay its messages.
 
 `with_causes` also adds the links that are degraded or cut, unless another problem explains them,
 and the wrong clocks. If all members are slow, no member is degraded, so it adds a warning for that.
+`own_problems` selects those problems of a report that no other line of the status repeats.
 
 Invariants:
 
@@ -28,11 +29,11 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 from typing import Final
 
-from raftify.errors.text import format_seconds
+from raftify.errors.text import format_days, format_seconds
 from raftify.monitoring.links import CHECK_LINK, Links
 from raftify.raft.peers import Membership, label_of
 from raftify.raft.wire.problem import Problem, ProblemKind
-from raftify.raft.wire.report import NodeReport
+from raftify.raft.wire.report import NodeReport, RunningState
 
 #: The degradations of a member. Each can cause the following ones.
 _KINDS: Final = (
@@ -50,9 +51,39 @@ _LAGGING: Final = (ProblemKind.BEHIND, ProblemKind.NO_CONTACT)
 _ABSENT: Final = (ProblemKind.NO_ANSWER, ProblemKind.NO_LEADER, ProblemKind.NOT_RUNNING)
 #: The whole cluster is slow if its best event loop, disk or link needs more than these seconds.
 _SLOW: Final = 0.25
+#: Each member reports these problems of the replicated data. The status has those of the leader.
+_DATA_PROBLEMS: Final = (ProblemKind.DATA_QUOTA, ProblemKind.DEAD_LETTERS)
+_CERTIFICATE_WARNING_DAYS: Final = 14
 
 #: Degradations of single members, by member and kind.
 _Views = Mapping[tuple[int | None, ProblemKind], Problem]
+
+
+def own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
+    """Yield the problems that a node knows itself, unless they repeat another problem."""
+    i = report.node_id
+    if report.running_state is not RunningState.RUNNING:
+        text = f"{node} is {report.running_state}: see its log"
+        yield Problem(ProblemKind.NOT_RUNNING, text, node_id=i)
+    # The status derives these two kinds from all reports. `with_causes` adds the degradations.
+    repeated = {ProblemKind.LEADER, ProblemKind.SILENT_MEMBER}
+    repeated.update(() if report.is_leader else _DATA_PROBLEMS)
+    for own in report.problems:
+        if own.kind not in repeated and not own.is_degradation:
+            # A node that answers has no blocked event loop anymore, so that is only a warning.
+            has_ended = own.kind is ProblemKind.EVENT_LOOP
+            is_warning = has_ended or own.is_warning
+            yield replace(own, text=f"{node}: {own.text}", is_warning=is_warning, node_id=i)
+    if report.has_last_snapshot_failed:
+        text = f"the last snapshot of {node} failed, so its log grows: see its log messages"
+        yield Problem(ProblemKind.SNAPSHOT, text, is_warning=True, node_id=i)
+    days = report.certificate_days_left
+    if days is not None and days < 0:
+        text = f"the certificate of {node} has expired: renew it, and do not restart the node"
+        yield Problem(ProblemKind.CERTIFICATE_EXPIRED, text, node_id=i, seconds=-days * 86400)
+    elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
+        text = f"the certificate of {node} expires in {format_days(days)}: renew it"
+        yield Problem(ProblemKind.CERTIFICATE, text, is_warning=True, node_id=i)
 
 
 def with_causes(
