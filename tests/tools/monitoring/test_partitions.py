@@ -76,6 +76,26 @@ async def test_a_member_that_has_just_stopped_is_not_the_fault_of_the_operator(
     assert any(f"{label(node)} does not answer: start it" in each.text for each in problems)
 
 
+@pytest.mark.parametrize("delay", [0, 0.5])
+@simulated()
+async def test_one_timeout_of_all_calls_does_not_hide_the_cluster(
+    cluster: SimulatedCluster, delay: float
+) -> None:
+    """With the delay, the calls fail while the status waits for news of the stopped member."""
+    leader, follower, stopped = await roles(cluster)
+    stopped.crash()
+    asking = asyncio.create_task(status_of(cluster))
+    await asyncio.sleep(delay)
+    for node in (leader, follower):
+        cluster.network.cut(OPERATOR, node.name, both_ways=True)
+    await asyncio.sleep(0.9)
+    cluster.network.heal()
+    status = await asking
+    assert status.leader_id == leader.id
+    (problem,) = status.problems
+    assert problem.text.startswith(f"{label(stopped)} does not answer")
+
+
 @simulated()
 async def test_the_operator_reaches_only_one_follower(cluster: SimulatedCluster) -> None:
     leader, other, follower = await roles(cluster)
