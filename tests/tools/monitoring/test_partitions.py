@@ -76,20 +76,23 @@ async def test_a_member_that_has_just_stopped_is_not_the_fault_of_the_operator(
     assert any(f"{label(node)} does not answer: start it" in each.text for each in problems)
 
 
-@pytest.mark.parametrize("delay", [0, 0.5])
+@pytest.mark.parametrize(("down_seconds", "delay"), [(10, 0), (0, 0.5)])
 @simulated()
 async def test_one_timeout_of_all_calls_does_not_hide_the_cluster(
-    cluster: SimulatedCluster, delay: float
+    cluster: SimulatedCluster, down_seconds: float, delay: float
 ) -> None:
     """With the delay, the calls fail while the status waits for news of the stopped member."""
     leader, follower, stopped = await roles(cluster)
     stopped.crash()
+    await asyncio.sleep(down_seconds)
     asking = asyncio.create_task(status_of(cluster))
     await asyncio.sleep(delay)
     for node in (leader, follower):
         cluster.network.cut(OPERATOR, node.name, both_ways=True)
     await asyncio.sleep(0.9)
     cluster.network.heal()
+    # The second calls do not end at the same time.
+    cluster.network.set_link(leader.name, OPERATOR, LinkConditions(delay=0.5))
     status = await asking
     assert status.leader_id == leader.id
     (problem,) = status.problems

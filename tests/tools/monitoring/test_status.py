@@ -23,6 +23,7 @@ REFUSED = PeerUnreachable("refused")
 
 def observe(*changed: NodeReport) -> Observations:
     observed = Observations(["frozen:1", "n:1"])
+    observed.record("frozen:1", REFUSED, -0.2)
     observed.record("frozen:1", REFUSED, 0)
     for each in (report(1), report(2), report(3), *changed):
         observed.record(f"n:{each.node_id}", each, 0)
@@ -86,6 +87,7 @@ def test_a_silent_leader_is_one_problem() -> None:
 def test_a_slow_report_does_not_revive_a_leader(duration: float, has_leader: bool | None) -> None:
     observed = observe()
     observed.record("n:1", REFUSED, 1)
+    observed.record("n:1", REFUSED, 1.2)
     observed.record("n:2", report(2, last_contact_seconds={1: 0.1}), 1.5, duration)
     assert observed.status(1.5).has_leader is has_leader
     assert observed.is_complete(1.5) == bool(has_leader)
