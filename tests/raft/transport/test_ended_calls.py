@@ -13,9 +13,9 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 
 from raftify import Config
 from raftify.errors import CertificateRejected, OutcomeUnknown, PermissionDenied, RaftifyError
-from raftify.raft.transport.incoming.admission import drop_references
 from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
+from raftify.raft.transport.incoming.workarounds import with_workarounds
 from raftify.testing.simulation.cluster import virtual_time
 
 
@@ -28,7 +28,7 @@ async def test_only_failed_responses_of_a_node_are_not_logged(
         pass
 
     async def call(name: str, error: Exception, *, is_own: bool) -> None:
-        await (drop_references(handler) if is_own else handler)(None, None)
+        await (with_workarounds(handler) if is_own else handler)(None, None)
         logging.getLogger(cygrpc.__name__).error(name, exc_info=error)
 
     await asyncio.gather(

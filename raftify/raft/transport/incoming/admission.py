@@ -23,10 +23,6 @@ may have four streams of messages and one of snapshots. A further stream replace
 a dead connection cannot lock the member out. Callers outside the membership share one limit for
 each kind, and at that limit a new stream is refused.
 
-`drop_references` wraps each handler against two faults of gRPC: it leaks the request of an aborted
-call, and it logs a traceback if a caller has left before its response. The import of this module
-adds a filter for that traceback to gRPC's logger.
-
 Invariants:
 
 - The request of a unary call is not read before its caller is admitted.
@@ -36,12 +32,10 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import partial
-from typing import Any, Final, TypeAlias, TypeVar, cast
+from typing import Final, TypeAlias, TypeVar, cast
 
 import grpc
 
@@ -49,6 +43,7 @@ from raftify.errors import MalformedMessage, Overloaded, RaftifyError, Transport
 from raftify.raft.transport.connection.channel import MESSAGES_METHOD
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.budget.accounts import ClientCall
+from raftify.raft.transport.incoming.workarounds import with_workarounds
 from raftify.raft.transport.protocol.handshake import wants_forwarding
 from raftify.raft.transport.protocol.rpcs import QUERY, RPCS
 from raftify.raft.wire import codec
@@ -159,11 +154,11 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         parse = partial(decode_request, handler.request_deserializer, name)
         # `ProposeSession` and `RaftServicer.Messages` decode their messages themselves.
         if handler.stream_stream is not None:
-            return grpc.stream_stream_rpc_method_handler(drop_references(handler.stream_stream))
+            return grpc.stream_stream_rpc_method_handler(with_workarounds(handler.stream_stream))
         if handler.stream_unary is not None:
             read = None if method == MESSAGES_METHOD else parse
             return grpc.stream_unary_rpc_method_handler(
-                drop_references(handler.stream_unary), read, handler.response_serializer
+                with_workarounds(handler.stream_unary), read, handler.response_serializer
             )
         serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
         encode, rpc = cast("Callable[[_A], bytes]", handler.response_serializer), RPCS[name]
@@ -186,45 +181,8 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
                 status = call_status(error)
             return await context.abort(*status)
 
-        unary: object = grpc.stream_unary_rpc_method_handler(drop_references(read_and_serve))
+        unary: object = grpc.stream_unary_rpc_method_handler(with_workarounds(read_and_serve))
         return cast("_Handler[_Q, _A]", unary)
-
-
-#: True in the task of a call that a node serves.
-_IS_OWN_CALL: Final = ContextVar("is_own_call", default=False)
-
-
-def _is_worth_logging(record: logging.LogRecord) -> bool:
-    """Return False for gRPC's traceback about a response whose caller has ended the call.
-
-    gRPC sends the response after the handler has returned, so the handler cannot catch this error.
-    The log records of other gRPC servers in the program remain.
-    """
-    error = record.exc_info[1] if record.exc_info else None
-    return not (_IS_OWN_CALL.get() and type(error).__name__ == "ExecuteBatchError")
-
-
-logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
-
-
-def drop_references(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
-    """Wrap the handler `serve` so that an aborted call does not leak its last request.
-
-    gRPC keeps the exception of an aborted call where the garbage collector cannot reach it. The
-    exception keeps its frames, and they keep the request, which may have
-    Config.max_grpc_message_bytes.
-    """
-
-    async def call(requests: object, context: object) -> object:
-        _IS_OWN_CALL.set(True)  # for `_is_worth_logging`
-        try:
-            return await serve(requests, context)
-        except grpc.aio.AbortError as aborted:
-            del requests, context
-            aborted.__context__ = None
-            raise aborted.with_traceback(None) from None
-
-    return call
 
 
 def decode_request(parse: Callable[[bytes], _Q], name: str, data: bytes) -> _Q:

@@ -271,13 +271,11 @@ class RaftServicer(RaftServiceServicer):
 
         return await self._run_call("Messages", context, self._peer_calls, receive)
 
-    async def InstallSnapshot(
-        self, requests: AsyncIterator[pb.SnapshotChunk], context: RpcContext
-    ) -> pb.SnapshotReceipt:
+    async def InstallSnapshot(self, _requests: object, context: RpcContext) -> pb.SnapshotReceipt:
         async def receive() -> pb.SnapshotReceipt:
             with self._accept_peer(context, INSTALL_SNAPSHOT) as handshake:
                 await self.send_accepted(context)
-                return await self._snapshots.receive(requests, handshake, to_id=self._own_id())
+                return await self._snapshots.receive(context.read, handshake, to_id=self._own_id())
 
         return await self._run_call("InstallSnapshot", context, self._peer_calls, receive)
 

@@ -48,8 +48,9 @@ from raftify.raft.config.protection import check_protected
 from raftify.raft.peers import Address
 from raftify.raft.service import Caller
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
-from raftify.raft.transport.incoming.admission import drop_references, read_single
+from raftify.raft.transport.incoming.admission import read_single
 from raftify.raft.transport.incoming.budget.accounts import CallKind, ClientCall
+from raftify.raft.transport.incoming.workarounds import with_workarounds
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.raft.transport.protocol.rpcs import with_margin
 
@@ -408,7 +409,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         elif method is None and details.method.startswith(("/raftify.RaftService/", "/grpc.")):
             return None  # clients of these gRPC services detect features by UNIMPLEMENTED
         is_stream = method is None or method.writes_stream
-        serve = drop_references(partial(self._serve_grpc, details.method, is_stream=is_stream))
+        serve = with_workarounds(partial(self._serve_grpc, details.method, is_stream=is_stream))
         if is_stream:
             return grpc.stream_stream_rpc_method_handler(serve)
         return grpc.stream_unary_rpc_method_handler(serve)

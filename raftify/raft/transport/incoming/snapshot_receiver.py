@@ -29,10 +29,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import zlib
-from collections.abc import AsyncIterator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from typing import Final
+from typing import Final, TypeAlias
 
 from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message, Snapshot
@@ -49,6 +49,9 @@ _CHUNK_TIMEOUT: Final = 15.0
 #: Minimum seconds for the thread to delete unfinished files at shutdown.
 _THREAD_GRACE: Final = 0.5
 
+#: Returns the next chunk of the stream. At its end, the result is not a chunk.
+_Read: TypeAlias = Callable[[], Awaitable[object]]
+
 
 class SnapshotReceiver:
     """Receives the snapshots for one node."""
@@ -60,9 +63,7 @@ class SnapshotReceiver:
         self._closed = False
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="raftify-snapshot-in")
 
-    async def receive(
-        self, requests: AsyncIterator[pb.SnapshotChunk], handshake: Handshake, *, to_id: int
-    ) -> pb.SnapshotReceipt:
+    async def receive(self, read: _Read, handshake: Handshake, *, to_id: int) -> pb.SnapshotReceipt:
         """Receive one snapshot; return the receipt.
 
         Raises:
@@ -74,17 +75,15 @@ class SnapshotReceiver:
         allowed = self._config.snapshot_timeout
         try:
             async with asyncio.timeout(allowed):
-                return await self._receive(requests, handshake, to_id)
+                return await self._receive(read, handshake, to_id)
         except TimeoutError:
             raise TransportError(
                 f"the snapshot did not arrive within Config.snapshot_timeout ({allowed:g} s): "
                 "increase this setting on all nodes, or check the network"
             ) from None
 
-    async def _receive(
-        self, requests: AsyncIterator[pb.SnapshotChunk], handshake: Handshake, to_id: int
-    ) -> pb.SnapshotReceipt:
-        message, first = await _read_header(requests, handshake, to_id)
+    async def _receive(self, read: _Read, handshake: Handshake, to_id: int) -> pb.SnapshotReceipt:
+        message, first = await _read_header(read, handshake, to_id)
         assert message.snapshot is not None
         descriptor = SnapshotDescriptor.decode(message.snapshot.data)
         if descriptor.size_bytes > self._config.max_snapshot_bytes:
@@ -98,7 +97,7 @@ class SnapshotReceiver:
             await run_in_pool(thread, arrival.open, self._service, message.snapshot)
             if first.data:
                 await run_in_pool(thread, arrival.write, first)
-            while (chunk := await _next(requests)) is not None:
+            while (chunk := await _next(read)) is not None:
                 await run_in_pool(thread, arrival.write, chunk)
             # The sender may have been removed during the transfer.
             self._service.check_handshake(handshake)
@@ -184,10 +183,10 @@ class IncomingSnapshot:
 
 
 async def _read_header(
-    requests: AsyncIterator[pb.SnapshotChunk], handshake: Handshake, to_id: int
+    read: _Read, handshake: Handshake, to_id: int
 ) -> tuple[Message, pb.SnapshotChunk]:
     """Return the checked Raft message, and the first chunk, which can also have data."""
-    first = await _next(requests)
+    first = await _next(read)
     if first is None:
         raise MalformedMessage("received a snapshot without a header")
     message = snapshot_message(first)
@@ -195,12 +194,13 @@ async def _read_header(
     return message, first
 
 
-async def _next(requests: AsyncIterator[pb.SnapshotChunk]) -> pb.SnapshotChunk | None:
+async def _next(read: _Read) -> pb.SnapshotChunk | None:
     """Return the next chunk, or None at the end of the stream."""
     try:
         async with asyncio.timeout(_CHUNK_TIMEOUT):
-            return await anext(requests, None)
+            chunk = await read()
     except TimeoutError:
         raise TransportError(
             f"the sender of a snapshot sent nothing for {_CHUNK_TIMEOUT:g} s"
         ) from None
+    return chunk if isinstance(chunk, pb.SnapshotChunk) else None
