@@ -8,11 +8,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from unittest.mock import AsyncMock, Mock
 
+import grpc
 import pytest
 from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 
 from raftify import Config
+from raftify.concurrency.tasks import settle
 from raftify.errors import CertificateRejected, OutcomeUnknown, PermissionDenied, RaftifyError
+from raftify.raft.transport.connection.channel import create_server, open_channel
+from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
 from raftify.raft.transport.incoming.workarounds import with_workarounds
@@ -37,6 +41,46 @@ async def test_only_failed_responses_of_a_node_are_not_logged(
         call("other server", cygrpc.ExecuteBatchError(), is_own=False),
     )
     assert caplog.messages == ["bug", "other server"]
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("is_valid", [True, False])
+async def test_a_cancelled_read_takes_its_message_from_grpc(
+    is_valid: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """gRPC frees its copy of a message only in the step that then calls the deserializer."""
+    taken: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    def deserialize(message: bytes) -> bytes:
+        taken.set_result(message)
+        if not is_valid:
+            raise ValueError("no task waits for this error")
+        return message
+
+    async def handler(_requests: object, context: RpcContext) -> None:
+        reading = asyncio.create_task(context.read())
+        await asyncio.sleep(0)  # the read starts
+        await settle(reading)
+        await context.write(b"cancelled" if reading.cancelled() else b"not cancelled")
+        await asyncio.wait([taken])
+
+    method: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(
+        with_workarounds(handler), deserialize
+    )
+    server = create_server(Config(), (), is_peer_port=False)
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("a", {"B": method})])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with open_channel(f"127.0.0.1:{port}", Config()) as channel:
+            call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream("/a/B")()
+            assert await call.read() == b"cancelled"
+            await call.write(b"late")
+            assert await asyncio.wait_for(taken, 10) == b"late"
+            assert await call.code() is grpc.StatusCode.OK
+    finally:
+        await server.stop(None)
+    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("refusal", [PermissionDenied, CertificateRejected])

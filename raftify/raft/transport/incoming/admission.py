@@ -32,7 +32,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Final, TypeAlias, TypeVar, cast
@@ -174,7 +174,7 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
             call.hold_response(len(response), has_effect=rpc.is_mutation)
             return response
 
-        async def read_and_serve(_: AsyncIterator[bytes], context: RpcContext) -> bytes:
+        async def read_and_serve(_requests: object, context: RpcContext) -> bytes:
             try:
                 return await respond(context)
             except RaftifyError as error:
@@ -210,8 +210,6 @@ async def read_single(read: Callable[[], Awaitable[object]]) -> bytes:
     """
     try:
         async with asyncio.timeout(_REQUEST_TIMEOUT):
-            # `read` does not use gRPC's iterator of requests, because the iterator would keep the
-            # request in memory until the garbage collector frees the call.
             request = await read()
     except TimeoutError:
         raise TransportError(f"the request did not arrive within {_REQUEST_TIMEOUT:g} s") from None

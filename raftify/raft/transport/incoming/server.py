@@ -39,7 +39,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
@@ -245,16 +245,12 @@ class RaftServicer(RaftServiceServicer):
 
     # -- peers ------------------------------------------------------------------------------
 
-    async def Messages(
-        self, requests: AsyncIterator[bytes], context: RpcContext
-    ) -> pb.MessagesClosed:
+    async def Messages(self, _requests: object, context: RpcContext) -> pb.MessagesClosed:
         async def receive() -> pb.MessagesClosed:
             with self._accept_peer(context, MESSAGES) as handshake:
                 self._on_contact(handshake.from_id)
                 await self.send_accepted(context)
                 pieces = Reassembler(max_reassembled_bytes(self._config))
-                # The iterator `requests` would keep the last request in memory until the garbage
-                # collector frees the call.
                 while isinstance(packed := await context.read(), bytes):
                     batch = pieces.add(packed, allowed=self._is_member(handshake))
                     if batch is None:  # more pieces of this batch follow
