@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from unittest.mock import AsyncMock, Mock
 
 import grpc
@@ -15,6 +15,7 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 from raftify import Config
 from raftify.concurrency.tasks import settle
 from raftify.errors import CertificateRejected, OutcomeUnknown, PermissionDenied, RaftifyError
+from raftify.raft.transport.connection.cancellation import response_of
 from raftify.raft.transport.connection.channel import create_server, open_channel
 from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
@@ -58,7 +59,7 @@ async def test_a_cancelled_read_takes_its_message_from_grpc(
         return message
 
     async def handler(_requests: object, context: RpcContext) -> None:
-        reading = asyncio.create_task(context.read())
+        reading = asyncio.ensure_future(context.read())
         await asyncio.sleep(0)  # the read starts
         await settle(reading)
         await context.write(b"cancelled" if reading.cancelled() else b"not cancelled")
@@ -67,20 +68,55 @@ async def test_a_cancelled_read_takes_its_message_from_grpc(
     method: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(
         with_workarounds(handler), deserialize
     )
+    async with _channel_to(method) as channel:
+        call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream("/a/B")()
+        assert await call.read() == b"cancelled"
+        await call.write(b"late")
+        assert await asyncio.wait_for(taken, 10) == b"late"
+        assert await call.code() is grpc.StatusCode.OK
+    assert caplog.messages == []
+
+
+@pytest.mark.real
+async def test_a_cancelled_call_ends_on_the_server_and_takes_its_result_from_grpc() -> None:
+    started, cancelled = asyncio.Event(), asyncio.Event()
+
+    async def handler(_request: bytes, _context: RpcContext) -> None:
+        started.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            cancelled.set()
+
+    async with _channel_to(grpc.unary_unary_rpc_method_handler(handler)) as channel:
+        before = asyncio.all_tasks()
+        method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/a/B")
+        call = method(b"")
+        (task_of_grpc,) = asyncio.all_tasks() - before
+        calling = asyncio.create_task(response_of(call))
+        await started.wait()
+        await settle(calling)
+        assert calling.cancelled()
+        await asyncio.wait_for(cancelled.wait(), 10)
+        await task_of_grpc
+        # This task frees the response. It hides a cancellation, so only the counter shows one.
+        assert task_of_grpc.cancelling() == 0
+
+
+@asynccontextmanager
+async def _channel_to(
+    method: grpc.RpcMethodHandler[bytes, bytes],
+) -> AsyncIterator[grpc.aio.Channel]:
+    """Yield a channel to a server that serves `method` as "/a/B"."""
     server = create_server(Config(), (), is_peer_port=False)
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("a", {"B": method})])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
         async with open_channel(f"127.0.0.1:{port}", Config()) as channel:
-            call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream("/a/B")()
-            assert await call.read() == b"cancelled"
-            await call.write(b"late")
-            assert await asyncio.wait_for(taken, 10) == b"late"
-            assert await call.code() is grpc.StatusCode.OK
+            yield channel
     finally:
         await server.stop(None)
-    assert caplog.messages == []
 
 
 @pytest.mark.parametrize("refusal", [PermissionDenied, CertificateRejected])

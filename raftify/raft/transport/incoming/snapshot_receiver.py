@@ -49,7 +49,7 @@ _CHUNK_TIMEOUT: Final = 15.0
 #: Minimum seconds for the thread to delete unfinished files at shutdown.
 _THREAD_GRACE: Final = 0.5
 
-#: Returns the next chunk of the stream. At its end, the result is not a chunk.
+#: Returns the next chunk. At the end of the stream, the result is not a chunk.
 _Read: TypeAlias = Callable[[], Awaitable[object]]
 
 

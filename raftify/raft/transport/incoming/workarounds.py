@@ -3,26 +3,25 @@
 - gRPC leaks the request of an aborted call. It keeps the exception where the garbage collector
   cannot reach it. The exception keeps its frames, and they keep the request. So the wrapper removes
   the frames from the exception.
-- gRPC leaks the message of a cancelled read (https://github.com/grpc/grpc/issues/43360). Its C core
-  still receives the message, but only the rest of the cancelled coroutine would free it. The node
-  cancels reads, for example when a peer replaces its stream. So a handler gets a context whose
-  `read` always runs gRPC's coroutine to its end.
+- gRPC leaks the message of a cancelled read (`connection/cancellation.py`). So a handler gets a
+  context that replaces gRPC's `read`.
 - gRPC logs a traceback if a caller has left before its response. The import of this module adds a
   filter for that traceback to gRPC's logger.
 
-Each leaked message may have `Config.max_grpc_message_bytes`, and a caller can repeat both leaks. So
-without the workarounds, it could exhaust the memory of the node.
+A leaked message may have `Config.max_grpc_message_bytes`. Without the workarounds, a caller could
+repeat a leak until the node has no memory left.
 """
 
 from __future__ import annotations
 
-import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any, Final
 
 import grpc
+
+from raftify.raft.transport.connection.cancellation import receive
 
 #: True in the task of a call that a node serves.
 _IS_OWN_CALL: Final = ContextVar("is_own_call", default=False)
@@ -42,7 +41,7 @@ logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
 
 
 def with_workarounds(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
-    """Wrap the handler `serve` of a stream of requests.
+    """Wrap the handler `serve`. Register it for a stream of requests, also if its RPC is unary.
 
     The handler must read with `context.read`. gRPC's iterator of requests has no workaround, so the
     handler gets None in its place.
@@ -61,7 +60,7 @@ def with_workarounds(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
 
 
 class _Context:
-    """gRPC's context of a call, with another `read`."""
+    """Replaces the method `read` of gRPC's context of a call, and passes on all other methods."""
 
     __slots__ = ("_context",)
 
@@ -71,32 +70,9 @@ class _Context:
     def __getattr__(self, name: str) -> object:
         return getattr(self._context, name)
 
-    async def read(self) -> object:
+    def read(self) -> Awaitable[object]:
         """Return the next request, or `grpc.aio.EOF`.
 
-        Cancellation takes effect at once. gRPC's read continues until a message arrives or the call
-        ends, and its result is dropped.
+        Do not read again after a cancellation, because the cancelled read drops the next request.
         """
-        result: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        _resume(self._context.read(), result)
-        return await result
-
-
-def _resume(
-    read: Coroutine[asyncio.Future[object], None, object], result: asyncio.Future[object]
-) -> None:
-    """Run `read` until it waits for a future, and continue when that is done. Then set `result`.
-
-    `asyncio.shield` has the same effect. But it needs a task and two more iterations of the event
-    loop for each read, and a write passes several reads.
-    """
-    try:
-        awaited = read.send(None)
-    except StopIteration as end:
-        if not result.cancelled():
-            result.set_result(end.value)
-    except Exception as error:  # noqa: BLE001 - the reader gets it
-        if not result.cancelled():
-            result.set_exception(error)
-    else:
-        awaited.add_done_callback(lambda _: _resume(read, result))
+        return receive(self._context.read())

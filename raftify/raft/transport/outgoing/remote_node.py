@@ -58,6 +58,7 @@ from raftify.raft.peers import (
 )
 from raftify.raft.service import Caller
 from raftify.raft.sessions import is_urgent_entry
+from raftify.raft.transport.connection.cancellation import response_of
 from raftify.raft.transport.connection.channel import Dialer, call_timeout
 from raftify.raft.transport.connection.forks import check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
@@ -390,8 +391,8 @@ class GrpcRemoteNode(RpcClient):
         # gRPC, and so to the call, which would keep the connection open.
         try:
             async with call_timeout(remaining) as seconds:
-                answer: A | None = await getattr(stub, rpc.name)(
-                    request, timeout=seconds, metadata=self._metadata
+                answer: A | None = await response_of(
+                    getattr(stub, rpc.name)(request, timeout=seconds, metadata=self._metadata)
                 )
         except grpc.aio.AioRpcError as error:
             failure = error_of_call(error, self.address, is_mutation=rpc.is_mutation)
