@@ -15,12 +15,12 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 from raftify import Config
 from raftify.concurrency.tasks import settle
 from raftify.errors import CertificateRejected, OutcomeUnknown, PermissionDenied, RaftifyError
-from raftify.raft.transport.connection.cancellation import response_of
-from raftify.raft.transport.connection.channel import create_server, open_channel
+from raftify.raft.transport.connection.channel import Dialer, create_server, open_channel
 from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
 from raftify.raft.transport.incoming.workarounds import with_workarounds
+from raftify.raft.transport.outgoing.service_stream import run_stream
 from raftify.testing.simulation.cluster import virtual_time
 
 
@@ -68,7 +68,7 @@ async def test_a_cancelled_read_takes_its_message_from_grpc(
     method: grpc.RpcMethodHandler[bytes, bytes] = grpc.stream_stream_rpc_method_handler(
         with_workarounds(handler), deserialize
     )
-    async with _channel_to(method) as channel:
+    async with _serving(method) as address, open_channel(address, Config()) as channel:
         call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream("/a/B")()
         assert await call.read() == b"cancelled"
         await call.write(b"late")
@@ -78,7 +78,10 @@ async def test_a_cancelled_read_takes_its_message_from_grpc(
 
 
 @pytest.mark.real
-async def test_a_cancelled_call_ends_on_the_server_and_takes_its_result_from_grpc() -> None:
+@pytest.mark.parametrize("closes", [False, True])
+async def test_a_cancelled_call_ends_on_the_server_and_takes_its_result_from_grpc(
+    closes: bool,
+) -> None:
     started, cancelled = asyncio.Event(), asyncio.Event()
 
     async def handler(_request: bytes, _context: RpcContext) -> None:
@@ -88,33 +91,57 @@ async def test_a_cancelled_call_ends_on_the_server_and_takes_its_result_from_grp
         finally:
             cancelled.set()
 
-    async with _channel_to(grpc.unary_unary_rpc_method_handler(handler)) as channel:
-        before = asyncio.all_tasks()
+    async with _serving(grpc.unary_unary_rpc_method_handler(handler)) as address:
+        dialer = Dialer(address, Config())
+        channel = await dialer.channel(timeout=10)
         method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/a/B")
+        before = asyncio.all_tasks()
         call = method(b"")
         (task_of_grpc,) = asyncio.all_tasks() - before
-        calling = asyncio.create_task(response_of(call))
+        calling = asyncio.create_task(dialer.unary_calls.response_of(call))
         await started.wait()
-        await settle(calling)
-        assert calling.cancelled()
+        await (dialer.close() if closes else settle(calling))
         await asyncio.wait_for(cancelled.wait(), 10)
-        await task_of_grpc
-        # This task frees the response. It hides a cancellation, so only the counter shows one.
-        assert task_of_grpc.cancelling() == 0
+        await asyncio.wait((calling, task_of_grpc))
+        await dialer.close()
+    assert calling.cancelled()
+    # This task frees the response. It hides a cancellation, so only the counter shows one.
+    assert task_of_grpc.cancelling() == 0
+
+
+@pytest.mark.real
+async def test_a_cancelled_stream_does_not_cancel_its_read() -> None:
+    readers: asyncio.Queue[asyncio.Task[object] | None] = asyncio.Queue()
+
+    async def handler(_requests: object, context: RpcContext) -> None:
+        await context.write(b"first")
+        await asyncio.Event().wait()
+
+    def on_response(_response: bytes) -> None:
+        readers.put_nowait(asyncio.current_task())
+
+    cluster = Mock(cluster_id="", membership=Mock(cluster_uid=""))
+    async with _serving(grpc.stream_stream_rpc_method_handler(handler)) as address:
+        stream = asyncio.create_task(
+            run_stream(address, Config(), "/a/B", asyncio.Queue(), on_response, cluster=cluster)
+        )
+        reader = await readers.get()
+        await settle(stream)
+    assert stream.cancelled()
+    assert reader is not None
+    assert reader.done()
+    assert reader.cancelling() == 0
 
 
 @asynccontextmanager
-async def _channel_to(
-    method: grpc.RpcMethodHandler[bytes, bytes],
-) -> AsyncIterator[grpc.aio.Channel]:
-    """Yield a channel to a server that serves `method` as "/a/B"."""
+async def _serving(method: grpc.RpcMethodHandler[bytes, bytes]) -> AsyncIterator[str]:
+    """Yield the address of a server that serves `method` as "/a/B"."""
     server = create_server(Config(), (), is_peer_port=False)
     server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("a", {"B": method})])
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     try:
-        async with open_channel(f"127.0.0.1:{port}", Config()) as channel:
-            yield channel
+        yield f"127.0.0.1:{port}"
     finally:
         await server.stop(None)
 

@@ -1,12 +1,17 @@
 """Lets a task stop waiting for a message of gRPC without leaking that message.
 
-gRPC's C core allocates each received message. gRPC's Python code frees it after its `await`, and a
-cancellation skips that code (https://github.com/grpc/grpc/issues/43360). So a message that arrives
-for a cancelled task stays in memory forever. It may have `Config.max_grpc_message_bytes`.
+gRPC's C core allocates each received message. gRPC's coroutine frees it after its `await`, and a
+cancellation skips that code (https://github.com/grpc/grpc/issues/43360). So if the coroutine is
+cancelled while a message arrives, that message stays in memory forever. It may have
+`Config.max_grpc_message_bytes`.
 
 Cancellations are frequent. A node cancels a read when a peer replaces its stream. A program cancels
-a call when it ends a watch. So the functions here never pass a cancellation to gRPC's code. The
-cancelled task continues at once. gRPC's code runs to its end later, and its result is dropped.
+a call when it ends a watch or closes a client. So this module ends the call, but lets gRPC's
+coroutine run to its end:
+
+- `receive` is for the reads of a server.
+- `UnaryCalls` is for the unary calls on a channel.
+- `end_stream` is for a stream whose responses a separate task reads.
 """
 
 from __future__ import annotations
@@ -14,15 +19,22 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Generator
 from contextlib import suppress
-from typing import Any, TypeVar, cast
+from typing import Any, Final, TypeVar, cast
 
 import grpc
 
+from raftify.concurrency.tasks import settle
+
 T = TypeVar("T")
+
+#: Maximum seconds to wait for the last read of a cancelled stream. gRPC needs less than 1 ms.
+_LAST_READ_SECONDS: Final = 1.0
 
 
 async def receive(operation: Awaitable[T]) -> T:
-    """Return the result of a read or a call of gRPC. A cancellation does not cancel `operation`.
+    """Return the result of a read or a call of gRPC.
+
+    A cancelled caller continues at once. `operation` then ends later, and its result is dropped.
 
     This function runs the steps of `operation` itself. `asyncio.shield` would have the same effect,
     but it needs a task and two more iterations of the event loop for each message.
@@ -50,15 +62,44 @@ def _finish_after(awaited: asyncio.Future[object], steps: Generator[Any, None, o
     awaited.add_done_callback(resume)
 
 
-async def response_of(call: grpc.aio.UnaryUnaryCall[Any, T]) -> T:
-    """Return the response of `call`. A cancellation also ends the call on the server."""
-    try:
-        return await receive(call)
-    except asyncio.CancelledError:
-        # The public `cancel` also cancels the task in which gRPC waits for the response. The
-        # private method only cancels the call in the C core. A later gRPC may not have it.
-        if cancel_in_core := getattr(call, "_cancel", None):
-            cancel_in_core("cancelled by the caller")
-        else:
-            call.cancel()
-        raise
+class UnaryCalls:
+    """The unfinished unary calls of one channel."""
+
+    def __init__(self) -> None:
+        self._calls: set[grpc.aio.Call] = set()
+
+    async def response_of(self, call: grpc.aio.UnaryUnaryCall[Any, T]) -> T:
+        """Return the response of `call`. A cancellation also ends the call on the server."""
+        self._calls.add(call)
+        try:
+            return await receive(call)
+        except asyncio.CancelledError:
+            _cancel_in_core(call)
+            raise
+        finally:
+            self._calls.remove(call)
+
+    def cancel(self) -> None:
+        """End all calls. Do this before closing the channel, which would cancel their tasks."""
+        for call in self._calls:
+            _cancel_in_core(call)
+
+
+def _cancel_in_core(call: grpc.aio.Call) -> None:
+    """End `call` without cancelling the task in which gRPC waits for its response."""
+    # Only a private method does this. If a later gRPC lacks it, the call ends, but can leak.
+    if cancel := getattr(call, "_cancel", None):
+        cancel("cancelled by the caller")
+    else:
+        call.cancel()
+
+
+async def end_stream(call: grpc.aio.Call, reading: asyncio.Task[None]) -> None:
+    """Cancel `call`, and wait until `reading` has seen its end. Ignore the error of `reading`.
+
+    The task `reading` can still get one response.
+    """
+    call.cancel()
+    if not reading.done():
+        await asyncio.wait((reading,), timeout=_LAST_READ_SECONDS)
+    await settle(reading)

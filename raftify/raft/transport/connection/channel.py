@@ -40,6 +40,7 @@ from raftify.concurrency.greenlets import NativeThread, uses_gevent
 from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
+from raftify.raft.transport.connection.cancellation import UnaryCalls
 from raftify.raft.transport.connection.forks import (
     check_process,
     record_closed,
@@ -360,6 +361,8 @@ class Dialer:
         #: The running attempt to connect.
         self._attempt: asyncio.Task[RaftStub] | None = None
         self._closed = False
+        #: Wait here for the response of a unary call.
+        self.unary_calls = UnaryCalls()
 
     async def stub(self, *, timeout: float) -> RaftStub:
         """Return the stub of a connected channel.
@@ -491,6 +494,7 @@ class Dialer:
     async def _close_channel(self) -> None:
         channel, self._channel, self._stub = self._channel, None, None
         if channel is not None:
+            self.unary_calls.cancel()
             await channel.close()
             record_closed(channel)
 

@@ -58,6 +58,7 @@ from raftify.errors import (
 from raftify.errors.reasons import ErrorReason
 from raftify.raft.config import Config
 from raftify.raft.service import Caller
+from raftify.raft.transport.connection.cancellation import end_stream
 from raftify.raft.transport.connection.channel import Dialer, max_payload_bytes
 from raftify.raft.transport.connection.rpc_errors import (
     StreamEnded,
@@ -268,9 +269,10 @@ class ProposalStream:
         except TimeoutError:
             raise PeerUnreachable(f"{self._address} did not accept the stream in time") from None
         finally:
-            call.cancel()
-            if reading is not None:
-                await settle(reading)
+            if reading is None:
+                call.cancel()
+            else:
+                await end_stream(call, reading)
             if is_being_cancelled():
                 # `asyncio.run` may close its event loop right after this task. Without this wait,
                 # gRPC would report the end of the call to the next loop, which logs an exception.

@@ -58,7 +58,6 @@ from raftify.raft.peers import (
 )
 from raftify.raft.service import Caller
 from raftify.raft.sessions import is_urgent_entry
-from raftify.raft.transport.connection.cancellation import response_of
 from raftify.raft.transport.connection.channel import Dialer, call_timeout
 from raftify.raft.transport.connection.forks import check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
@@ -391,7 +390,7 @@ class GrpcRemoteNode(RpcClient):
         # gRPC, and so to the call, which would keep the connection open.
         try:
             async with call_timeout(remaining) as seconds:
-                answer: A | None = await response_of(
+                answer: A | None = await self._dialer.unary_calls.response_of(
                     getattr(stub, rpc.name)(request, timeout=seconds, metadata=self._metadata)
                 )
         except grpc.aio.AioRpcError as error:

@@ -22,6 +22,7 @@ from raftify.concurrency.tasks import settle
 from raftify.errors import PeerRejected, PeerUnreachable, PermissionDenied
 from raftify.raft.config import Config
 from raftify.raft.peers import ClusterView
+from raftify.raft.transport.connection.cancellation import end_stream
 from raftify.raft.transport.connection.channel import Dialer
 from raftify.raft.transport.connection.rpc_errors import StreamEnded, describe, write
 from raftify.raft.transport.protocol.handshake import caller_metadata
@@ -66,6 +67,15 @@ async def run_stream(
             while True:
                 await write(call, await requests.get())
 
+    async def read() -> None:
+        async for response in call:
+            if dialer.is_revoked():
+                break
+            # The loop ends by itself after a cancellation. A `break` would leave the response in a
+            # reference cycle of gRPC's iterator.
+            if not call.cancelled():
+                on_response(response)
+
     identity = caller_metadata(cluster.cluster_id, 0, cluster.membership.cluster_uid)
     dialer = Dialer(address, config)
     kind, reason = None, "it was closed"
@@ -74,16 +84,15 @@ async def run_stream(
         call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)(
             metadata=identity + metadata
         )
-        sending = asyncio.create_task(send())
+        sending, reading = asyncio.create_task(send()), asyncio.create_task(read())
         try:
-            async for response in call:
-                if dialer.is_revoked():
-                    break
-                on_response(response)
+            await asyncio.wait((reading,))
+            reading.result()
         except grpc.aio.AioRpcError as error:
             kind, reason = _ERRORS.get(error.code()), describe(error)
         finally:
-            call.cancel()
+            sending.cancel()  # now, because another cancellation can skip `settle`
+            await end_stream(call, reading)
             await settle(sending)
     finally:
         await dialer.close()
