@@ -14,7 +14,13 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 
 from raftify import Config
 from raftify.concurrency.tasks import settle
-from raftify.errors import CertificateRejected, OutcomeUnknown, PermissionDenied, RaftifyError
+from raftify.errors import (
+    CertificateRejected,
+    ConfigError,
+    OutcomeUnknown,
+    PermissionDenied,
+    RaftifyError,
+)
 from raftify.raft.transport.connection.channel import Dialer, create_server, open_channel
 from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
@@ -62,6 +68,8 @@ async def test_a_cancelled_read_takes_its_message_from_grpc(
         reading = asyncio.ensure_future(context.read())
         await asyncio.sleep(0)  # the read starts
         await settle(reading)
+        with pytest.raises(ConfigError, match="a request may be lost"):
+            await context.read()
         await context.write(b"cancelled" if reading.cancelled() else b"not cancelled")
         await asyncio.wait([taken])
 

@@ -153,7 +153,11 @@ class GrpcCall:
         return min(max(with_margin(remaining), 0.001), MAX_SECONDS)
 
     async def read(self) -> object:
-        """Return the next request. At the end, return a value that is not bytes."""
+        """Return the next request. At the end, return a value that is not bytes.
+
+        Raises:
+            ConfigError: an earlier read was cancelled, so a request may be lost.
+        """
         return await self._call.read_request(self._context.read)
 
     async def write(self, message: bytes, /) -> None:

@@ -14,6 +14,7 @@ repeat a leak until the node has no memory left.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -21,6 +22,7 @@ from typing import Any, Final
 
 import grpc
 
+from raftify.errors import ConfigError
 from raftify.raft.transport.connection.cancellation import receive
 
 #: True in the task of a call that a node serves.
@@ -62,17 +64,28 @@ def with_workarounds(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
 class _Context:
     """Replaces the method `read` of gRPC's context of a call, and passes on all other methods."""
 
-    __slots__ = ("_context",)
+    __slots__ = ("_context", "_was_cancelled")
 
     def __init__(self, context: Any) -> None:
         self._context = context
+        self._was_cancelled = False
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._context, name)
 
-    def read(self) -> Awaitable[object]:
+    async def read(self) -> object:
         """Return the next request, or `grpc.aio.EOF`.
 
-        Do not read again after a cancellation, because the cancelled read drops the next request.
+        Raises:
+            ConfigError: an earlier read was cancelled. That read drops the next request.
         """
-        return receive(self._context.read())
+        if self._was_cancelled:
+            raise ConfigError(
+                "an earlier read of this call was cancelled, so a request may be lost: end the "
+                "call, or read in a separate task that no timeout cancels"
+            )
+        try:
+            return await receive(self._context.read())
+        except asyncio.CancelledError:
+            self._was_cancelled = True
+            raise
