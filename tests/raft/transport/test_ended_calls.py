@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from unittest.mock import AsyncMock, Mock
 
 import grpc
@@ -21,6 +22,7 @@ from raftify.errors import (
     PermissionDenied,
     RaftifyError,
 )
+from raftify.raft.transport.connection.cancellation import receive
 from raftify.raft.transport.connection.channel import Dialer, create_server, open_channel
 from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
@@ -83,6 +85,35 @@ async def test_a_cancelled_read_takes_its_message_from_grpc(
         assert await asyncio.wait_for(taken, 10) == b"late"
         assert await call.code() is grpc.StatusCode.OK
     assert caplog.messages == []
+
+
+async def test_a_read_returns_in_the_iteration_after_its_message() -> None:
+    """With one more iteration, a leader with a blocked event loop fell ever further behind."""
+    loop = asyncio.get_running_loop()
+    message: asyncio.Future[bytes] = loop.create_future()
+    reading = asyncio.create_task(receive(message))
+    await asyncio.sleep(0)  # the read starts
+    message.set_result(b"a")
+    await asyncio.sleep(0)
+    assert reading.result() == b"a"
+
+
+@pytest.mark.parametrize("arrives_first", [False, True])
+async def test_a_read_is_cancelled_in_the_iteration_of_its_message(arrives_first: bool) -> None:
+    message: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    taken = asyncio.Event()
+
+    async def read() -> None:
+        await message
+        taken.set()
+
+    reading = asyncio.create_task(receive(read()))
+    await asyncio.sleep(0)  # the read starts
+    steps: list[Callable[[], object]] = [partial(message.set_result, b"a"), reading.cancel]
+    for step in steps if arrives_first else reversed(steps):
+        step()
+    await asyncio.wait_for(taken.wait(), 10)
+    assert reading.cancelled()
 
 
 @pytest.mark.real

@@ -17,9 +17,10 @@ coroutine run to its end:
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Generator
+from collections.abc import Awaitable, Callable, Generator
 from contextlib import suppress
-from typing import Any, Final, TypeVar, cast
+from contextvars import Context
+from typing import Any, Final, Self, TypeVar, cast
 
 import grpc
 
@@ -36,8 +37,10 @@ async def receive(operation: Awaitable[T]) -> T:
 
     A cancelled caller continues at once. `operation` then ends later, and its result is dropped.
 
-    This function runs the steps of `operation` itself. `asyncio.shield` would have the same effect,
-    but it needs a task and two more iterations of the event loop for each message.
+    This function runs the steps of `operation` itself, and needs no more iterations of the event
+    loop than `await operation`. `asyncio.shield` needs two more for each message. A leader whose
+    iterations are long would then read responses more slowly than it sends requests, and the
+    responses would wait ever longer.
     """
     steps = operation.__await__()
     while True:
@@ -46,10 +49,33 @@ async def receive(operation: Awaitable[T]) -> T:
         except StopIteration as end:
             return cast("T", end.value)
         try:
-            await asyncio.wait((awaited,))
+            await _EndOf(awaited)
         except asyncio.CancelledError:
             _finish_after(awaited, steps)
             raise
+
+
+class _EndOf(asyncio.Future[None]):
+    """Lets one task wait until `awaited` is done. A cancellation does not reach `awaited`."""
+
+    def __init__(self, awaited: asyncio.Future[object]) -> None:
+        super().__init__()
+        self._awaited = awaited
+
+    def add_done_callback(
+        self, wake_task: Callable[[Self], object], /, *, context: Context | None = None
+    ) -> None:
+        """Register the callback of the waiting task."""
+
+        def wake_now(_: object) -> None:
+            if not self.cancelled():
+                # `set_result` would schedule the callback for the next iteration of the event loop.
+                self.remove_done_callback(wake_task)
+                self.set_result(None)
+                wake_task(self)
+
+        super().add_done_callback(wake_task, context=context)
+        self._awaited.add_done_callback(wake_now, context=context)
 
 
 def _finish_after(awaited: asyncio.Future[object], steps: Generator[Any, None, object]) -> None:
