@@ -70,8 +70,6 @@ async def test_a_cancelled_read_takes_its_message_from_grpc(
         reading = asyncio.ensure_future(context.read())
         await asyncio.sleep(0)  # the read starts
         await settle(reading)
-        with pytest.raises(ConfigError, match="a request may be lost"):
-            await context.read()
         await context.write(b"cancelled" if reading.cancelled() else b"not cancelled")
         await asyncio.wait([taken])
 
@@ -114,6 +112,20 @@ async def test_a_read_is_cancelled_in_the_iteration_of_its_message(arrives_first
         step()
     await asyncio.wait_for(taken.wait(), 10)
     assert reading.cancelled()
+
+
+@virtual_time
+async def test_a_method_cannot_read_after_a_cancelled_read() -> None:
+    """The request can have left gRPC already, and wait for a time slice of its caller."""
+
+    async def read_request(_read: object) -> None:
+        await asyncio.sleep(2)
+
+    call = GrpcCall(Mock(), Mock(read_request=read_request))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(call.read(), 1)
+    with pytest.raises(ConfigError, match="a request may be lost"):
+        await call.read()
 
 
 @pytest.mark.real

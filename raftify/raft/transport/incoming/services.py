@@ -109,6 +109,7 @@ class GrpcCall:
         self._context = context
         self._time_remaining = time_remaining
         self._call = call
+        self._was_read_cancelled = False
         self.auth_context = context.auth_context
         self.invocation_metadata = context.invocation_metadata
         self.peer = context.peer
@@ -158,7 +159,16 @@ class GrpcCall:
         Raises:
             ConfigError: an earlier read was cancelled, so a request may be lost.
         """
-        return await self._call.read_request(self._context.read)
+        if self._was_read_cancelled:
+            raise ConfigError(
+                "an earlier read of this call was cancelled, so a request may be lost: end the "
+                "call, or read in a separate task that no timeout cancels"
+            )
+        try:
+            return await self._call.read_request(self._context.read)
+        except asyncio.CancelledError:
+            self._was_read_cancelled = True
+            raise
 
     async def write(self, message: bytes, /) -> None:
         """Send a response of a stream. Wait while the caller does not read."""

@@ -14,7 +14,6 @@ repeat a leak until the node has no memory left.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
@@ -22,7 +21,6 @@ from typing import Any, Final
 
 import grpc
 
-from raftify.errors import ConfigError
 from raftify.raft.transport.connection.cancellation import receive
 
 #: True in the task of a call that a node serves.
@@ -64,28 +62,14 @@ def with_workarounds(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
 class _Context:
     """Replaces the method `read` of gRPC's context of a call, and passes on all other methods."""
 
-    __slots__ = ("_context", "_was_cancelled")
+    __slots__ = ("_context",)
 
     def __init__(self, context: Any) -> None:
         self._context = context
-        self._was_cancelled = False
 
     def __getattr__(self, name: str) -> object:
         return getattr(self._context, name)
 
     async def read(self) -> object:
-        """Return the next request, or `grpc.aio.EOF`.
-
-        Raises:
-            ConfigError: an earlier read was cancelled. That read drops the next request.
-        """
-        if self._was_cancelled:
-            raise ConfigError(
-                "an earlier read of this call was cancelled, so a request may be lost: end the "
-                "call, or read in a separate task that no timeout cancels"
-            )
-        try:
-            return await receive(self._context.read())
-        except asyncio.CancelledError:
-            self._was_cancelled = True
-            raise
+        """Return the next request, or `grpc.aio.EOF`. A cancelled read drops the next request."""
+        return await receive(self._context.read())
