@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from functools import partial
 from unittest.mock import AsyncMock, Mock
@@ -22,7 +22,7 @@ from raftify.errors import (
     PermissionDenied,
     RaftifyError,
 )
-from raftify.raft.transport.connection.cancellation import receive
+from raftify.raft.transport.connection.cancellation import UnaryCalls, end_stream, receive
 from raftify.raft.transport.connection.channel import Dialer, create_server, open_channel
 from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
@@ -158,6 +158,32 @@ async def test_a_cancelled_call_ends_on_the_server_and_takes_its_result_from_grp
     assert calling.cancelled()
     # This task frees the response. It hides a cancellation, so only the counter shows one.
     assert task_of_grpc.cancelling() == 0
+
+
+@virtual_time
+async def test_a_caller_does_not_wait_until_grpc_has_ended_its_call() -> None:
+    """On a dead link with a full send buffer, gRPC ends a cancelled call only after seconds."""
+    response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+
+    class Call(Mock):
+        def __await__(self) -> Generator[object, None, bytes]:
+            return response.__await__()
+
+    calls = UnaryCalls()
+    calling = asyncio.create_task(calls.response_of(Call()))
+    await asyncio.sleep(0)  # the call starts
+    calls.cancel()
+    await asyncio.wait([calling], timeout=1)
+    assert calling.cancelled()
+    assert not response.done()
+
+
+@virtual_time
+async def test_a_second_cancellation_of_a_stream_leaves_no_task() -> None:
+    reading = asyncio.create_task(asyncio.sleep(60))
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(end_stream(Mock(), reading), 0.1)
+    assert reading.done()
 
 
 @pytest.mark.real

@@ -32,10 +32,11 @@ T = TypeVar("T")
 _LAST_READ_SECONDS: Final = 1.0
 
 
-async def receive(operation: Awaitable[T]) -> T:
+async def receive(operation: Awaitable[T], waits: list[asyncio.Future[None]] | None = None) -> T:
     """Return the result of a read or a call of gRPC.
 
     A cancelled caller continues at once. `operation` then ends later, and its result is dropped.
+    `waits` collects the futures for which the caller waits. Their cancellation has the same effect.
 
     This function runs the steps of `operation` itself, and needs no more iterations of the event
     loop than `await operation`. `asyncio.shield` needs two more for each message. A leader whose
@@ -48,8 +49,11 @@ async def receive(operation: Awaitable[T]) -> T:
             awaited = next(steps)
         except StopIteration as end:
             return cast("T", end.value)
+        wait = _EndOf(awaited)
+        if waits is not None:
+            waits.append(wait)
         try:
-            await _EndOf(awaited)
+            await wait
         except asyncio.CancelledError:
             _finish_after(awaited, steps)
             raise
@@ -92,23 +96,27 @@ class UnaryCalls:
     """The unfinished unary calls of one channel."""
 
     def __init__(self) -> None:
-        self._calls: set[grpc.aio.Call] = set()
+        #: Each call with the futures for which its caller waits.
+        self._calls: dict[grpc.aio.Call, list[asyncio.Future[None]]] = {}
 
     async def response_of(self, call: grpc.aio.UnaryUnaryCall[Any, T]) -> T:
         """Return the response of `call`. A cancellation also ends the call on the server."""
-        self._calls.add(call)
+        self._calls[call] = []
         try:
-            return await receive(call)
+            return await receive(call, self._calls[call])
         except asyncio.CancelledError:
             _cancel_in_core(call)
             raise
         finally:
-            self._calls.remove(call)
+            del self._calls[call]
 
     def cancel(self) -> None:
         """End all calls. Do this before closing the channel, which would cancel their tasks."""
-        for call in self._calls:
+        for call, waits in self._calls.items():
             _cancel_in_core(call)
+            # On a dead link with a full send buffer, gRPC needs seconds to end the call.
+            for wait in waits:
+                wait.cancel()
 
 
 def _cancel_in_core(call: grpc.aio.Call) -> None:
@@ -126,6 +134,8 @@ async def end_stream(call: grpc.aio.Call, reading: asyncio.Task[None]) -> None:
     The task `reading` can still get one response.
     """
     call.cancel()
-    if not reading.done():
-        await asyncio.wait((reading,), timeout=_LAST_READ_SECONDS)
-    await settle(reading)
+    try:
+        if not reading.done():
+            await asyncio.wait((reading,), timeout=_LAST_READ_SECONDS)
+    finally:
+        await settle(reading)
