@@ -170,7 +170,7 @@ async def test_a_caller_does_not_wait_until_grpc_has_ended_its_call() -> None:
             return response.__await__()
 
     calls = UnaryCalls()
-    calling = asyncio.create_task(calls.response_of(Call()))
+    calling: asyncio.Task[bytes] = asyncio.create_task(calls.response_of(Call()))
     await asyncio.sleep(0)  # the call starts
     calls.cancel()
     await asyncio.wait([calling], timeout=1)
