@@ -16,9 +16,11 @@ decides when to transfer, and `LeaderTransfer` does it. At each tick, the leader
    timeouts plus the hold-down, it transfers to a healthy voter that has caught up, runs the same
    program version, and has a higher priority.
 
-In case 1, a leader whose *disk* hangs can step down instead, so that the others elect a leader. It
-does so if a voter is twice as fast, and one of these holds: the target is not ready to lead; three
-attempts in a row have failed; or the others have no quorum, and its disk lacks committed entries.
+A degraded leader can step down instead, so that the others elect a leader. It does so after three
+attempts in a row have failed, because its fault can be the cause. For example, a transfer needs a
+response of the target, and a blocked event loop can read that response too late. A leader whose
+*disk* hangs steps down sooner if a voter is twice as fast, and one of these holds: the target is
+not ready to lead; or the others have no quorum, and its disk lacks committed entries.
 
 The hold-down prevents a cycle if the load makes each leader slow. Example, with an election timeout
 of 1 s: node 1 transfers to node 2 as soon as it is degraded. Node 2 transfers only when it has been
@@ -38,6 +40,7 @@ Invariants:
 - A failed transfer stops writes for about an election timeout. So the time between repeated
   attempts doubles, from 2 up to 32 election timeouts. If the leader's network loses messages, a
   transfer can take three election timeouts more, and the next attempt is later by the same time.
+  Stepping down counts as an attempt, because the same node can win the election.
 - A leader transfers only to a voter whose probe says that it can lead, unless its disk hangs.
 - No attempt starts while another transfer runs or the node is quitting.
 - A leader that is not degraded and has a priority of 0 or more stays, also if another voter has a
@@ -73,7 +76,7 @@ _MAX_RETRY: Final = 32
 #: The additional time for a transfer if the leader's network loses messages. TCP needs 3 s for a
 #: packet that is lost four times in a row.
 _RETRANSMISSIONS: Final = 3
-#: The value of `_retry` after the third attempt in a row. A leader whose disk hangs then steps down
+#: The value of `_retry` after the third attempt in a row. A degraded leader then steps down
 #: instead of trying again.
 _LAST_RETRY: Final = 8
 #: After the hold-down, a leader with a slow disk or state machine also counts a suspect voter as
@@ -209,15 +212,17 @@ class AutomaticTransfer:
         if not is_hanging:
             among = among & self._transfer.able_voters()
         to = self._transfer.choose(among) if context.raw.has_quorum(quorum) else 0
-        if is_hanging and among and self._needs_election(to, now):
+        has_failed = self._retry >= _LAST_RETRY and self._is_repeated(now)
+        if (to and has_failed) or (is_hanging and among and self._needs_election(to)):
             context.logger.warning("stepping down, because no transfer is possible: %s", found.text)
             context.queue.put_call(context.raw.step_down)
+            self._delay_next_attempt(now)  # this node can win the election
         elif to:
             target = label_of(self._state.membership, to)
             context.logger.warning("transferring leadership to %s: %s", target, found.text)
             self._start(to, now, _RETRANSMISSIONS if is_lossy else 0)
 
-    def _needs_election(self, to: int, now: float) -> bool:
+    def _needs_election(self, to: int) -> bool:
         """Return True if this leader, whose disk hangs, should step down instead of transferring.
 
         Its heartbeats prevent an election. `to` is the target, or 0 if the others have no quorum.
@@ -225,8 +230,7 @@ class AutomaticTransfer:
         if to:
             # A transfer to a target that is not ready would probably fail, for example because the
             # entries that the target lacks must be read from the hanging disk.
-            has_failed = self._retry >= _LAST_RETRY and self._is_repeated(now)
-            return has_failed or not self._transfer.is_ready(to)
+            return not self._transfer.is_ready(to)
         # The others seem to have no quorum, so this leader stays while it can still answer reads.
         # A read waits until the committed entries are applied, and this node applies only entries
         # that are on its disk. So it steps down if its disk lacks a committed entry. That entry can
@@ -254,11 +258,14 @@ class AutomaticTransfer:
         """Return True if an attempt at `now` follows the last one so soon that it is a retry."""
         return now - self._next_attempt < _MAX_RETRY * self._unit
 
+    def _delay_next_attempt(self, now: float, extra_timeouts: int = 0) -> None:
+        self._retry = min(2 * self._retry, _MAX_RETRY) if self._is_repeated(now) else 2
+        self._next_attempt = now + (self._retry + extra_timeouts) * self._unit
+
     def _start(self, to: int, now: float, extra_timeouts: int = 0) -> None:
         """Start a transfer to `to` in a task, and set the earliest time of the next attempt."""
         self.attempts += 1
-        self._retry = min(2 * self._retry, _MAX_RETRY) if self._is_repeated(now) else 2
-        self._next_attempt = now + (self._retry + extra_timeouts) * self._unit
+        self._delay_next_attempt(now, extra_timeouts)
         attempt = self._transfer.transfer_to_best(among={to}, extra_timeouts=extra_timeouts)
         task = asyncio.create_task(attempt)
         self._context.background.add(task, "transfer leadership")

@@ -263,6 +263,37 @@ async def test_a_hanging_leader_steps_down_after_three_failed_transfers(
         await cluster.until(lambda: leader_id(cluster) > 1, 21)
 
 
+@pytest.mark.parametrize("fault", ["flush of 0.5 s", "distant"])
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_slow_leader_steps_down_after_three_failed_transfers(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    """With real processes, each transfer failed if responses waited for a blocked event loop."""
+    for module in leader_handlers, replication:
+        monkeypatch.setattr(module, "send_timeout_now", lambda *_: None)
+    old = cluster.nodes[1]
+    async with writing(cluster, 0.5):
+        FAULTS[fault][0](old)
+        await cluster.until(lambda: not old.raft.is_leader(), 25)
+        assert old.runtime.automatic_transfer.attempts == 3
+        await cluster.until(lambda: leader_id(cluster) > 1, 6)
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_a_slow_leader_that_is_elected_again_steps_down_ever_more_rarely(
+    cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(RawNode, "transfer_leader", lambda *_: None)
+    old = cluster.nodes[1]
+    for node_id in 2, 3:
+        cluster.nodes[node_id].raft.runtime_config.elect = False
+    term = old.runtime.state.term
+    async with writing(cluster, 0.5):
+        old.disk_latency = 0.2
+        await asyncio.sleep(55)
+    assert old.runtime.state.term - term == 2  # 14 and 30 s after the first attempt
+
+
 @pytest.mark.parametrize("can_transfer", [True, False])
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_a_hanging_leader_is_replaced_although_it_reaches_only_one_voter(
