@@ -40,7 +40,8 @@ Invariants:
 - A failed transfer stops writes for about an election timeout. So the time between repeated
   attempts doubles, from 2 up to 32 election timeouts. If the leader's network loses messages, a
   transfer can take three election timeouts more, and the next attempt is later by the same time.
-  Stepping down counts as an attempt, because the same node can win the election.
+- A leader that has stepped down and is elected again tries transfers again. It can win each
+  election because of its priority, which a transfer ignores.
 - A leader transfers only to a voter whose probe says that it can lead, unless its disk hangs.
 - No attempt starts while another transfer runs or the node is quitting.
 - A leader that is not degraded and has a priority of 0 or more stays, also if another voter has a
@@ -76,9 +77,8 @@ _MAX_RETRY: Final = 32
 #: The additional time for a transfer if the leader's network loses messages. TCP needs 3 s for a
 #: packet that is lost four times in a row.
 _RETRANSMISSIONS: Final = 3
-#: The value of `_retry` after the third attempt in a row. A degraded leader then steps down
-#: instead of trying again.
-_LAST_RETRY: Final = 8
+#: After this number of failed transfers in a row, a degraded leader steps down.
+_MAX_FAILURES: Final = 3
 #: After the hold-down, a leader with a slow disk or state machine also counts a suspect voter as
 #: healthy if that voter is this many times faster. A leader that hangs uses the factor 2 instead.
 _MUCH_FASTER: Final = 5
@@ -116,6 +116,8 @@ class AutomaticTransfer:
         self._next_attempt = -math.inf
         #: The election timeouts between the last attempt and `_next_attempt`.
         self._retry = 1
+        #: The transfers in a row that have not changed the leader.
+        self._failures = 0
         #: The number of transfers that this class has started.
         self.attempts = 0
 
@@ -147,6 +149,7 @@ class AutomaticTransfer:
             if not self._was_leader_proven() and self._is_far_slower(old, new):
                 self._futile_moves.append(now)
         self._last_leader = new
+        self._failures = 0
         self._led_since = now
         self._was_healthy_at = now
 
@@ -212,11 +215,11 @@ class AutomaticTransfer:
         if not is_hanging:
             among = among & self._transfer.able_voters()
         to = self._transfer.choose(among) if context.raw.has_quorum(quorum) else 0
-        has_failed = self._retry >= _LAST_RETRY and self._is_repeated(now)
+        has_failed = self._failures >= _MAX_FAILURES and self._is_repeated(now)
         if (to and has_failed) or (is_hanging and among and self._needs_election(to)):
             context.logger.warning("stepping down, because no transfer is possible: %s", found.text)
             context.queue.put_call(context.raw.step_down)
-            self._delay_next_attempt(now)  # this node can win the election
+            self._failures = 0
         elif to:
             target = label_of(self._state.membership, to)
             context.logger.warning("transferring leadership to %s: %s", target, found.text)
@@ -258,14 +261,12 @@ class AutomaticTransfer:
         """Return True if an attempt at `now` follows the last one so soon that it is a retry."""
         return now - self._next_attempt < _MAX_RETRY * self._unit
 
-    def _delay_next_attempt(self, now: float, extra_timeouts: int = 0) -> None:
-        self._retry = min(2 * self._retry, _MAX_RETRY) if self._is_repeated(now) else 2
-        self._next_attempt = now + (self._retry + extra_timeouts) * self._unit
-
     def _start(self, to: int, now: float, extra_timeouts: int = 0) -> None:
         """Start a transfer to `to` in a task, and set the earliest time of the next attempt."""
         self.attempts += 1
-        self._delay_next_attempt(now, extra_timeouts)
+        self._failures = self._failures + 1 if self._is_repeated(now) else 1
+        self._retry = min(2 * self._retry, _MAX_RETRY) if self._is_repeated(now) else 2
+        self._next_attempt = now + (self._retry + extra_timeouts) * self._unit
         attempt = self._transfer.transfer_to_best(among={to}, extra_timeouts=extra_timeouts)
         task = asyncio.create_task(attempt)
         self._context.background.add(task, "transfer leadership")

@@ -280,18 +280,35 @@ async def test_a_slow_leader_steps_down_after_three_failed_transfers(
 
 
 @simulated(raft_config=FEW_HEARTBEATS)
-async def test_a_slow_leader_that_is_elected_again_steps_down_ever_more_rarely(
+async def test_a_slow_leader_that_is_elected_again_tries_a_transfer_again(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(RawNode, "transfer_leader", lambda *_: None)
+    """It can win each election, for example because of its priority. A transfer ignores that."""
     old = cluster.nodes[1]
     for node_id in 2, 3:
         cluster.nodes[node_id].raft.runtime_config.elect = False
-    term = old.runtime.state.term
     async with writing(cluster, 0.5):
-        old.disk_latency = 0.2
-        await asyncio.sleep(55)
-    assert old.runtime.state.term - term == 2  # 14 and 30 s after the first attempt
+        with monkeypatch.context() as patch:
+            patch.setattr(RawNode, "transfer_leader", lambda *_: None)
+            old.disk_latency = 0.2
+            await cluster.until(lambda: not old.raft.is_leader(), 25)
+        await cluster.until(lambda: leader_id(cluster) > 1, 10)
+
+
+@simulated(raft_config=FEW_HEARTBEATS, logger=LOGGER)
+async def test_successful_transfers_do_not_count_as_failed(
+    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
+) -> None:
+    old = cluster.nodes[1]
+    async with writing(cluster, 0.5):
+        for _ in range(4):
+            old.disk_latency = 0.5
+            await cluster.until(lambda: leader_id(cluster) > 1, 20)
+            old.disk_latency = 0.001
+            await asyncio.sleep(4)
+            await (await cluster.leader()).raft.transfer_leader(old.id)
+            await asyncio.sleep(12)
+    assert "stepping down" not in caplog.text
 
 
 @pytest.mark.parametrize("can_transfer", [True, False])
