@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import warnings
 from asyncio import events
@@ -124,6 +125,10 @@ def close_leftover_coroutines(loop: asyncio.AbstractEventLoop) -> None:
 
 def _close(coroutine: Any) -> None:
     for _ in range(_MAX_CLOSE_ATTEMPTS):
+        # `close` would make only one attempt for the awaited coroutine. If that one is still open
+        # when Python frees it, Python prints its error.
+        if inspect.iscoroutine(awaited := getattr(coroutine, "cr_await", None)):
+            _close(awaited)
         try:
             coroutine.close()
         except RuntimeError:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
+import sys
 import time
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
@@ -96,6 +98,28 @@ def test_a_killed_process_runs_no_finally_and_no_except() -> None:
 
     run(main)
     assert at_the_end == ["step"] * 3
+
+
+def test_nested_finally_blocks_that_await_end_silently(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Python reported "coroutine ignored GeneratorExit", which fails a strict test."""
+    errors: list[object] = []
+    monkeypatch.setattr(sys, "unraisablehook", errors.append)
+
+    async def nested(depth: int) -> None:
+        try:
+            await (nested(depth - 1) if depth else asyncio.sleep(10))
+        finally:
+            await (nested(depth - 1) if depth else asyncio.sleep(10))
+
+    async def main(loop: SimulatedLoop) -> None:
+        process = loop.process("p")
+        process.run(lambda: loop.create_task(nested(2)))
+        await asyncio.sleep(1)
+        loop.kill(process)
+
+    run(main)
+    gc.collect()
+    assert errors == []
 
 
 def test_a_task_with_a_new_context_is_killed_with_its_process() -> None:
