@@ -3,6 +3,7 @@
 applier.py            decides which entries or which snapshot the state machine receives next
 delay.py              collects the entries that no call waits for, to apply them together
 runner.py             makes each call of the state machine, one at a time
+call_lock.py          passes the state machine to the waiting calls, many in one iteration
 condition.py          knows whether the state may be read, saved or used by a leader
 state_comparison.py   compares the digests of the members, and reacts to a difference
 causes.py             explains in the message of a timeout why entries are not applied yet

@@ -20,7 +20,7 @@ import contextvars
 import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
+from itertools import chain, islice
 from typing import Final, Protocol
 
 from raftify.concurrency.tasks import BackgroundTasks
@@ -29,6 +29,8 @@ from raftify.raft.node.apply.runner import StateMachineRunner
 
 #: Maximum number of queries that are passed to the state machine's thread together.
 _MAX_QUERIES: Final = 1024
+#: Seconds for which a result can wait for a slow query of another batch.
+_DELIVERY_SECONDS: Final = 0.02
 #: Seconds for which a slow coroutine can keep the responses of the other queries in memory.
 _CLEANUP_SECONDS: Final = 0.1
 
@@ -57,24 +59,84 @@ def machine_queries(runner: StateMachineRunner, background: BackgroundTasks) -> 
     """Return the function that answers queries with the state machine's `query`."""
     if inspect.iscoroutinefunction(runner.state_machine.query):
         return _CoroutineQueries(runner, background).answer
-    return partial(_answer_on_thread, runner)
+    return _ThreadQueries(runner).answer
 
 
-async def _answer_on_thread(runner: StateMachineRunner, queries: list[Query]) -> None:
-    """Answer the first queries with a plain `query`. They share one switch to its thread."""
-    pending = [query for query in queries[:_MAX_QUERIES] if not query[0].done()]
-    results: list[bytes | QueryFailed] = []
-    try:
-        await runner.query_some([data for _, data in pending], results)
-    finally:  # the earlier results are also delivered if a slow query exceeds the deadline
-        for (future, _), result in zip(pending, results, strict=False):
-            if future.done():
-                continue
-            if isinstance(result, bytes):
-                future.set_result(result)
-            else:
-                future.set_exception(result)
-    queries[:_MAX_QUERIES] = pending[len(results) :]
+class _ThreadQueries:
+    """Answers queries with a plain `query`, on the thread of the state machine.
+
+    A switch to the thread takes three iterations of the event loop, and each iteration can open
+    several batches. With one switch for each batch, the batches could wait ever longer. So a batch
+    that gets the state machine also takes the queries of the other waiting batches, after its own.
+    Those batches keep their places in the queue, in case the time of this switch ends first.
+    """
+
+    def __init__(self, runner: StateMachineRunner) -> None:
+        self._runner = runner
+        #: The queries of each batch that waits for the state machine, by the id of their list.
+        self._waiting: dict[int, list[Query]] = {}
+
+    async def answer(self, queries: list[Query]) -> None:
+        """See `AnswerQueries`."""
+        selected: list[Query] = []
+        results: list[bytes | QueryFailed] = []
+
+        def select() -> list[bytes]:
+            del self._waiting[id(queries)]
+            waiting = chain(queries, *self._waiting.values())
+            selected.extend(islice((each for each in waiting if not each[0].done()), _MAX_QUERIES))
+            return [data for _, data in selected]
+
+        self._waiting[id(queries)] = queries
+        try:
+            running = await self._runner.query_some(select, results)
+        finally:
+            self._waiting.pop(id(queries), None)
+        if self._waiting:
+            _deliver_while(running, selected, results)
+        try:
+            await asyncio.shield(running)
+        finally:  # the earlier results are also delivered if a slow query exceeds the deadline
+            _deliver(selected, results)
+        queries[:] = [query for query in queries if not query[0].done()]
+
+
+def _deliver(queries: list[Query], results: list[bytes | QueryFailed]) -> None:
+    """Resolve the futures of the first queries with the results that exist so far."""
+    for (future, _), result in zip(queries, results, strict=False):
+        if future.done():
+            continue
+        if isinstance(result, bytes):
+            future.set_result(result)
+        else:
+            future.set_exception(result)
+
+
+def _deliver_while(
+    running: asyncio.Future[None], queries: list[Query], results: list[bytes | QueryFailed]
+) -> None:
+    """Deliver the results of several batches at intervals, and at the end of `running`.
+
+    A result must not wait for a slow query of another batch, which can have a later deadline. This
+    function uses callbacks, because the task of each batch can be cancelled before the end.
+    """
+    loop = asyncio.get_running_loop()
+    timer: asyncio.TimerHandle
+
+    def on_timer() -> None:
+        nonlocal timer
+        timer = loop.call_later(_DELIVERY_SECONDS, on_timer)
+        _deliver(queries, results)
+
+    def on_end(_: object) -> None:
+        timer.cancel()
+        _deliver(queries, results)
+        # `on_timer` is in a reference cycle, which must not keep large responses in memory.
+        queries.clear()
+        results.clear()
+
+    timer = loop.call_later(_DELIVERY_SECONDS, on_timer)
+    running.add_done_callback(on_end)
 
 
 class _CoroutineQueries:
