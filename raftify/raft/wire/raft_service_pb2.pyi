@@ -67,9 +67,11 @@ class MessageBatch(_message.Message):
     is_last_piece: bool
     def __init__(self, messages: _Optional[_Iterable[_Union[RawMessage, _Mapping]]] = ..., crc32: _Optional[int] = ..., piece: _Optional[bytes] = ..., is_last_piece: bool = ...) -> None: ...
 
-class MessagesClosed(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
+class MessagesRead(_message.Message):
+    __slots__ = ("receipt",)
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
+    receipt: int
+    def __init__(self, receipt: _Optional[int] = ...) -> None: ...
 
 class SendMessageRequest(_message.Message):
     __slots__ = ("message",)
@@ -320,10 +322,12 @@ class ProposeItem(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ..., is_request: bool = ..., client_name: _Optional[str] = ..., client_is_administrator: bool = ..., stale: bool = ..., local: bool = ..., is_read_index: bool = ...) -> None: ...
 
 class ProposeBatch(_message.Message):
-    __slots__ = ("items",)
+    __slots__ = ("items", "receipt")
     ITEMS_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
     items: _containers.RepeatedCompositeFieldContainer[ProposeItem]
-    def __init__(self, items: _Optional[_Iterable[_Union[ProposeItem, _Mapping]]] = ...) -> None: ...
+    receipt: int
+    def __init__(self, items: _Optional[_Iterable[_Union[ProposeItem, _Mapping]]] = ..., receipt: _Optional[int] = ...) -> None: ...
 
 class ProposeResult(_message.Message):
     __slots__ = ("request_id", "result", "error")
@@ -336,12 +340,14 @@ class ProposeResult(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., result: _Optional[bytes] = ..., error: _Optional[_Union[Error, _Mapping]] = ...) -> None: ...
 
 class ProposeResults(_message.Message):
-    __slots__ = ("results", "applied_index")
+    __slots__ = ("results", "applied_index", "receipt")
     RESULTS_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    RECEIPT_FIELD_NUMBER: _ClassVar[int]
     results: _containers.RepeatedCompositeFieldContainer[ProposeResult]
     applied_index: int
-    def __init__(self, results: _Optional[_Iterable[_Union[ProposeResult, _Mapping]]] = ..., applied_index: _Optional[int] = ...) -> None: ...
+    receipt: int
+    def __init__(self, results: _Optional[_Iterable[_Union[ProposeResult, _Mapping]]] = ..., applied_index: _Optional[int] = ..., receipt: _Optional[int] = ...) -> None: ...
 
 class ReadIndexRequest(_message.Message):
     __slots__ = ("timeout_ms",)

@@ -299,7 +299,7 @@ def max_payload_bytes(message_bytes: int) -> int:
 
 
 #: `raftify.raft.wire.framing` encodes the requests of this call, because they have a checksum.
-MESSAGES_METHOD: Final = "/raftify.RaftService/Messages"
+_MESSAGES_METHOD: Final = "/raftify.RaftService/Messages"
 
 
 class RaftStub(Protocol):
@@ -308,7 +308,7 @@ class RaftStub(Protocol):
     `Messages` takes batches that were encoded by `framing.pack_batch`.
     """
 
-    Messages: StreamUnaryMultiCallable[bytes, pb.MessagesClosed | None]
+    Messages: StreamStreamMultiCallable[bytes, pb.MessagesRead | None]
     InstallSnapshot: StreamUnaryMultiCallable[pb.SnapshotChunk, pb.SnapshotReceipt | None]
     ProposeStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
     QueryStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
@@ -317,8 +317,8 @@ class RaftStub(Protocol):
 def stub_of(channel: Channel) -> RaftStub:
     """Return the generated stub for `channel`, with types."""
     stub: RaftStub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]  # generated
-    stub.Messages = channel.stream_unary(
-        MESSAGES_METHOD, response_deserializer=pb.MessagesClosed.FromString
+    stub.Messages = channel.stream_stream(
+        _MESSAGES_METHOD, response_deserializer=pb.MessagesRead.FromString
     )
     return stub
 

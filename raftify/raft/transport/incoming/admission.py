@@ -40,7 +40,6 @@ from typing import Final, TypeAlias, TypeVar, cast
 import grpc
 
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
-from raftify.raft.transport.connection.channel import MESSAGES_METHOD
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.budget.accounts import ClientCall
 from raftify.raft.transport.incoming.workarounds import with_workarounds
@@ -149,16 +148,14 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         # The methods of a `GrpcRouter` have no deserializer. The router checks their calls.
         if handler is None or handler.request_deserializer is None:
             return handler
-        method = handler_call_details.method
-        name = method.rpartition("/")[2]
+        name = handler_call_details.method.rpartition("/")[2]
         parse = partial(decode_request, handler.request_deserializer, name)
         # `ProposeSession` and `RaftServicer.Messages` decode their messages themselves.
         if handler.stream_stream is not None:
             return grpc.stream_stream_rpc_method_handler(with_workarounds(handler.stream_stream))
         if handler.stream_unary is not None:
-            read = None if method == MESSAGES_METHOD else parse
             return grpc.stream_unary_rpc_method_handler(
-                with_workarounds(handler.stream_unary), read, handler.response_serializer
+                with_workarounds(handler.stream_unary), parse, handler.response_serializer
             )
         serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
         encode, rpc = cast("Callable[[_A], bytes]", handler.response_serializer), RPCS[name]

@@ -11,7 +11,8 @@ their request ids. This "session" is only the stream; it has no relation to the 
 The entries of a batch are usually applied together. So only the last future of a batch gets a
 callback, which collects all results. For example, a batch has the requests 7, 8 and 9. When 9 is
 done, one message carries all three results. If 9 is not done after 50 ms, the results of 7 and 8
-are sent without it, and 9 gets a separate callback.
+are sent without it, and 9 gets a separate callback. While the caller reads slowly, the second task
+pauses between two messages (`connection/pacing.py`).
 
 A stream must not use unlimited memory or time. It stops reading while it has 4,096 proposals or
 `Config.max_send_queue_bytes` without a sent result, and gRPC's flow control then slows the caller
@@ -55,6 +56,7 @@ from raftify.raft.config import Config
 from raftify.raft.latency import Calls
 from raftify.raft.sessions import with_owner
 from raftify.raft.transport.connection.channel import max_payload_bytes
+from raftify.raft.transport.connection.pacing import Pacer, Receipts
 from raftify.raft.transport.incoming.admission import decode_request
 from raftify.raft.transport.incoming.budget.accounts import SMALL_BYTES, ClientCall
 from raftify.raft.transport.interface import LeaderApi, NodeApi, VerifiedCaller
@@ -147,6 +149,13 @@ class ProposeSession:
         #: The batches that wait for their last future, with the timer for `_BATCH_WAIT`.
         self._batches: dict[asyncio.Future[bytes], tuple[list[_Request], asyncio.Handle]] = {}
         self._results_ready = asyncio.Event()
+        self._receipts = Receipts(self._results_ready.set)
+        self._pacer = Pacer(self._results_ready.set)
+        #: The caller sends receipts. A caller that uses the generated stub need not do that.
+        self._sends_receipts = False
+        #: The reading task waits for a message of such a caller. Results pause only then. At other
+        #: times, the receipt can be unread because the reading task waits until results are sent.
+        self._awaits_receipt = False
         #: Is set when results were taken for sending, so that the reading task checks its limits.
         self._capacity = asyncio.Event()
         #: The client has closed its side of the stream.
@@ -176,6 +185,7 @@ class ProposeSession:
                 raise NodeStopped("this node is stopping")
         finally:
             self._has_ended = True
+            self._pacer.resume()
             self._drop_results()
             await settle(reading, writing)
 
@@ -211,9 +221,19 @@ class ProposeSession:
     async def _read_batch(self, read: Callable[[], Awaitable[object]]) -> bool:
         """Read one batch and pass it on. Return False at the end of the stream."""
         call = self._call
-        if not isinstance(data := await call.read(read), bytes):
+        self._awaits_receipt = self._sends_receipts
+        data = await call.read(read)
+        self._awaits_receipt = False
+        self._pacer.resume()
+        if not isinstance(data, bytes):
             return False
-        items = decode_request(pb.ProposeBatch.FromString, self.NAME, data).items
+        batch = decode_request(pb.ProposeBatch.FromString, self.NAME, data)
+        items = batch.items
+        self._sends_receipts = batch.HasField("receipt")
+        if self._sends_receipts:
+            self._pacer.on_receipt(batch.receipt)
+            if items:
+                self._receipts.on_batch()
         size = len(data) + len(items) * _PARSED_BYTES
         self._has_preference = (
             self._is_urgent
@@ -358,16 +378,25 @@ class ProposeSession:
         while True:
             await self._results_ready.wait()
             self._results_ready.clear()
-            while self._results:
+            while self._results and not self._is_paused():
                 await self._write(self._take_results())
                 self._call.sent()
             if self._finishing or (self._no_more_requests and not self._pending):
                 return
+            if self._receipts.is_due:
+                await self._write(self._new_message().SerializeToString())
+
+    def _new_message(self) -> pb.ProposeResults:
+        receipt = self._receipts.take()
+        return pb.ProposeResults(applied_index=self._node.applied_index, receipt=receipt)
+
+    def _is_paused(self) -> bool:
+        return self._pacer.is_paused and self._awaits_receipt and not self._finishing
 
     def _take_results(self) -> bytes:
         """Remove the next results from the queue, and return them as one encoded message."""
         answers, room, taken, size = self._results, _RESULT_BYTES, 0, 0
-        results = pb.ProposeResults(applied_index=self._node.applied_index)
+        results = self._new_message()
         add = results.results.add
         for request_id, result in answers[:_MAX_RESULTS]:
             if not isinstance(result, bytes):
@@ -387,6 +416,8 @@ class ProposeSession:
         self._count(-taken, -size)
         self._capacity.set()
         del answers[:taken]
+        if self._sends_receipts:
+            self._pacer.on_batch(is_full=bool(answers))
         return message
 
 

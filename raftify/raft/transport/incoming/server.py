@@ -52,6 +52,7 @@ from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
 from raftify.raft.transport.connection.channel import max_reassembled_bytes, process_of
+from raftify.raft.transport.connection.pacing import Receipts
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.connection.trust import identify
 from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
@@ -245,27 +246,46 @@ class RaftServicer(RaftServiceServicer):
 
     # -- peers ------------------------------------------------------------------------------
 
-    async def Messages(self, _requests: object, context: RpcContext) -> pb.MessagesClosed:
-        async def receive() -> pb.MessagesClosed:
+    async def Messages(self, _requests: object, context: RpcContext) -> None:
+        is_due = asyncio.Event()
+        receipts = Receipts(is_due.set)
+
+        async def send_receipts() -> None:
+            while await is_due.wait():
+                is_due.clear()
+                await context.write(pb.MessagesRead(receipt=receipts.take()).SerializeToString())
+
+        async def receive() -> None:
             with self._accept_peer(context, MESSAGES) as handshake:
                 self._on_contact(handshake.from_id)
                 await self.send_accepted(context)
-                pieces = Reassembler(max_reassembled_bytes(self._config))
-                while isinstance(packed := await context.read(), bytes):
-                    batch = pieces.add(packed, allowed=self._is_member(handshake))
-                    if batch is None:  # more pieces of this batch follow
-                        continue
-                    if len(batch) <= _MAX_INLINE_BYTES_NON_MEMBER:
-                        messages = unpack_batch(batch, max_entries=self._max_entries)
-                    else:
-                        messages = await self._unpack_large(batch, handshake)
-                    check_messages(messages, handshake, to_id=self._own_id())
-                    # The peer may have been removed since the last batch.
-                    self._service.check_handshake(handshake)
-                    await self._service.receive(messages)
-            return pb.MessagesClosed()
+                # A write takes as long as a read, so the reads must not wait for it.
+                sending = asyncio.create_task(send_receipts(), name="raftify-receipts")
+                try:
+                    await self._read_batches(context, handshake, receipts)
+                finally:
+                    await settle(sending)
 
-        return await self._run_call("Messages", context, self._peer_calls, receive)
+        await self._run_call("Messages", context, self._peer_calls, receive)
+
+    async def _read_batches(
+        self, context: RpcContext, handshake: Handshake, receipts: Receipts
+    ) -> None:
+        """Pass the messages of a peer to the node, until the peer closes its stream."""
+        pieces = Reassembler(max_reassembled_bytes(self._config))
+        while isinstance(packed := await context.read(), bytes):
+            batch = pieces.add(packed, allowed=self._is_member(handshake))
+            if batch is None:  # more pieces of this batch follow
+                continue
+            receipts.on_batch()
+            if len(batch) <= _MAX_INLINE_BYTES_NON_MEMBER:
+                messages = unpack_batch(batch, max_entries=self._max_entries)
+            else:
+                messages = await self._unpack_large(batch, handshake)
+            check_messages(messages, handshake, to_id=self._own_id())
+            # The peer may have been removed since the last batch.
+            self._service.check_handshake(handshake)
+            await self._service.receive(messages)
 
     async def InstallSnapshot(self, _requests: object, context: RpcContext) -> pb.SnapshotReceipt:
         async def receive() -> pb.SnapshotReceipt:

@@ -5,7 +5,8 @@ keeps one stream of each kind open, and one task writes the waiting items in bat
 1 MiB. Each item gets an id, because the results arrive in any order. `ProposalStream` carries
 proposals, and the requests for a `Service`. Its subclass `QueryStream` carries reads. This module
 calls all of these items proposals. The stream opens for the first proposal, and again for the first
-after a failure.
+after a failure. While one end reads slowly, the other one pauses between two batches
+(`connection/pacing.py`).
 
 A stream keeps the order of its items, so the renewal of a lease could wait behind 64 MiB of large
 proposals. Therefore urgent entries (`raft/sessions.py`) have a third stream, `UrgentStream`.
@@ -60,6 +61,7 @@ from raftify.raft.config import Config
 from raftify.raft.service import Caller
 from raftify.raft.transport.connection.cancellation import end_stream
 from raftify.raft.transport.connection.channel import Dialer, max_payload_bytes
+from raftify.raft.transport.connection.pacing import Pacer, Receipts
 from raftify.raft.transport.connection.rpc_errors import (
     StreamEnded,
     describe,
@@ -139,7 +141,8 @@ class ProposalStream:
         self._unsent_bytes = 0
         #: The proposals that were written and have no result yet, by their id.
         self._sent: dict[int, _Proposal] = {}
-        #: Wakes the task when a proposal enters an empty queue, or when the stream has ended.
+        #: Wakes the task when a proposal enters an empty queue, a pause ends, a receipt is due, or
+        #: the stream has ended.
         self._wake = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
         #: The timer that fails expired proposals, and the deadline for which it is set.
@@ -242,6 +245,7 @@ class ProposalStream:
         limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
         call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, *self._MARK, limit))
         reading: asyncio.Task[None] | None = None
+        pacer, receipts = Pacer(self._wake.set), Receipts(self._wake.set)
         # Wait for the node's acceptance as long as the newest proposal can wait. Giving up earlier
         # does not help with a slow node: the next stream would wait behind its other calls again.
         patience = self._unsent[-1][1] - self._loop.time() if self._unsent else 0
@@ -253,13 +257,13 @@ class ProposalStream:
                     answer, self._config.max_grpc_message_bytes
                 )
                 reading = asyncio.get_running_loop().create_task(
-                    self._read(call), name=f"raftify-results-{self._address}"
+                    self._read(call, pacer, receipts), name=f"raftify-results-{self._address}"
                 )
                 # Wake `_write` when the stream ends. A callback on the call itself would be a
                 # reference cycle that keeps the connection open.
                 reading.add_done_callback(lambda _: self._wake.set())
                 with suppress(StreamEnded):
-                    await self._write(call, reading)
+                    await self._write(call, reading, pacer, receipts)
                 # Read the results that have arrived before failing the other proposals.
                 await asyncio.wait((reading,), timeout=_DRAIN_SECONDS)
                 if reading.done():
@@ -269,6 +273,7 @@ class ProposalStream:
         except TimeoutError:
             raise PeerUnreachable(f"{self._address} did not accept the stream in time") from None
         finally:
+            pacer.resume()
             if reading is None:
                 call.cancel()
             else:
@@ -281,17 +286,23 @@ class ProposalStream:
             self._max_bytes = self._config.max_grpc_message_bytes
         self._on_broken(error)
 
-    async def _write(self, call: _Call, reading: asyncio.Task[None]) -> None:
+    async def _write(
+        self, call: _Call, reading: asyncio.Task[None], pacer: Pacer, receipts: Receipts
+    ) -> None:
         """Write batches until the stream ends. `reading` is the task that reads its results."""
         while not (call.done() or reading.done()):
             if self._dialer.is_revoked():
                 reason = f"a certificate of the connection to {self._address} was revoked"
                 self._fail_sent(self._LOST(f"{reason} before the response arrived"))
                 raise PeerUnreachable(reason)
-            if self._unsent:
+            if self._unsent and not pacer.is_paused:
                 batch = self._take_batch()
                 if batch.items:
+                    batch.receipt = receipts.take()
+                    pacer.on_batch(is_full=bool(self._unsent))
                     await write(call, batch)
+            elif receipts.is_due:
+                await write(call, pb.ProposeBatch(receipt=receipts.take()))
             else:
                 self._wake.clear()
                 await self._wake.wait()
@@ -335,7 +346,7 @@ class ProposalStream:
                     add(request_id=request_id, data=data, timeout_ms=timeout_ms, **fields)
         return batch
 
-    async def _read(self, call: _Call) -> None:
+    async def _read(self, call: _Call, pacer: Pacer, receipts: Receipts) -> None:
         """Resolve futures until the stream ends."""
         # `call.read` would drop received results as soon as a write has failed.
         with suppress(grpc.aio.AioRpcError):
@@ -345,6 +356,9 @@ class ProposalStream:
                     call.cancel()
                     return
                 self.applied_index = results.applied_index
+                pacer.on_receipt(results.receipt)
+                if results.results:
+                    receipts.on_batch()
                 for result in results.results:
                     proposal = self._sent.pop(result.request_id, None)
                     if proposal is None:

@@ -4,7 +4,8 @@ The Raft loop must never wait for a slow or absent peer, and such a peer must no
 this node. So `send` only puts a message into a bounded `SendQueue`. One task for each peer
 connects, sends the handshake, and then writes the waiting messages in batches. A batch that exceeds
 the size of a gRPC message is written in pieces. Snapshots do not use this stream; see
-`snapshot_sender.py`.
+`snapshot_sender.py`. While the peer reads slowly, the task pauses between two batches
+(`connection/pacing.py`).
 
 Raft repeats what gets lost. So `send` drops a message if the queue is full, or if the message alone
 is too large. The stream then reports the peer as unreachable, at most four times a second. A leader
@@ -49,11 +50,13 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config
 from raftify.raft.peers import node_label
+from raftify.raft.transport.connection.cancellation import end_stream
 from raftify.raft.transport.connection.channel import (
     Dialer,
     max_payload_bytes,
     max_reassembled_bytes,
 )
+from raftify.raft.transport.connection.pacing import Pacer
 from raftify.raft.transport.connection.rpc_errors import (
     StreamEnded,
     describe,
@@ -93,7 +96,7 @@ class SendQueue:
     """
 
     def __init__(self, max_bytes: int) -> None:
-        #: Set while messages wait. `PeerStream` also sets it to wake its task for other reasons.
+        #: Each new message sets it. `PeerStream` also sets it to wake its task for other reasons.
         self.filled = asyncio.Event()
         self._max_bytes = max_bytes
         self._max_messages = max_bytes // _BYTES_PER_MESSAGE
@@ -153,7 +156,7 @@ _NO_DELAY: Final = (0.0, 0.0)
 #: response of a running peer.
 UNREACHABLE_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
-_Call = grpc.aio.StreamUnaryCall[bytes, pb.MessagesClosed | None]
+_Call = grpc.aio.StreamStreamCall[bytes, pb.MessagesRead | None]
 
 
 class PeerStream:
@@ -292,10 +295,14 @@ class PeerStream:
         # a reference cycle that keeps the connection open.
         ending = self._loop.create_task(final_status(call), name=f"raftify-end-{self._peer_id}")
         ending.add_done_callback(lambda _: self._queue.filled.set())
+        pacer = Pacer(self._queue.filled.set)
+        reading = self._loop.create_task(
+            _read_receipts(call, pacer), name=f"raftify-receipts-{self._peer_id}"
+        )
         try:
             if await self._accepted(call):
                 self._on_connected()
-                await self._send_batches(call)
+                await self._send_batches(call, pacer)
                 if (self._closing or self._needs_new_handshake()) and not call.done():
                     # End the stream in order, so that the peer receives all written batches.
                     await finish_writing(call)
@@ -309,7 +316,9 @@ class PeerStream:
             call.cancel()
             error = await ending
         finally:
-            call.cancel()
+            pacer.resume()
+            ending.cancel()  # now, because another cancellation can skip `settle`
+            await end_stream(call, reading)
             await settle(ending)
         return self._on_end(error)
 
@@ -322,20 +331,23 @@ class PeerStream:
         self._max_bytes = negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
         return True
 
-    async def _send_batches(self, call: _Call) -> None:
+    async def _send_batches(self, call: _Call, pacer: Pacer) -> None:
         """Write batches until the call ends, the handshake is outdated, or `close` is complete."""
         queue = self._queue
         message_bytes = max_payload_bytes(self._max_bytes)
         batch_bytes = min(_BATCH_BYTES, message_bytes)
         while True:
-            if not queue and not self._closing and not call.done():
+            if (pacer.is_paused or not queue) and not self._closing and not call.done():
                 # The event can be set although no message waits: the end of an earlier call sets
                 # it, too.
                 queue.filled.clear()
                 await queue.filled.wait()
             if call.done() or self._needs_new_handshake() or (self._closing and not queue):
                 return
+            if pacer.is_paused and not self._closing:
+                continue
             if batch := queue.take(batch_bytes):
+                pacer.on_batch(is_full=bool(queue))
                 # The latency of one message at a time is measured, from `send` to the end of its
                 # write. If that message was lost when the queue was cleared, no batch contains it.
                 # So the batch that empties the queue also ends the measurement.
@@ -430,6 +442,14 @@ class PeerStream:
     def _carry_out(self, reaction: Reaction) -> Pause:
         carry_out(reaction, self._queue, self._service, self._peer_id)
         return reaction.pause
+
+
+async def _read_receipts(call: _Call, pacer: Pacer) -> None:
+    """Pass the receipts of the peer to `pacer`, until the stream ends."""
+    with suppress(grpc.aio.AioRpcError):  # `final_status` returns the same error
+        async for response in call:
+            if response is not None:  # None: gRPC could not decode the message
+                pacer.on_receipt(response.receipt)
 
 
 def carry_out(reaction: Reaction, queue: SendQueue, service: PeerService, peer_id: int) -> None:
