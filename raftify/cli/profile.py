@@ -7,8 +7,8 @@ first, and inserts the default address if they have none. After the parsing, it 
 the connection from the profile.
 
 Example: the default address is a:7171. `member remove 3 4` becomes `member remove a:7171 3 4`,
-because a number is no address. `member remove b:7171 3` has an address and stays as it is. `member
-remove b c` is an error, because b can be a host or a machine that is to be removed.
+because a number is no address. `member remove b:7171 -- 3` has an address and stays as it is.
+Without `--`, it is an error, because b:7171 can also be a machine that is to be removed.
 
 Invariants:
 
@@ -95,7 +95,6 @@ class ProfileParser(argparse.ArgumentParser):
     defaults, and only one with `single_address` gets a default address. `name_kind` marks a
     command whose arguments after ADDR can look like addresses, and says what they name, such as
     "a member". `instead_of_names` has the options with which such a command needs no name.
-    `needs_all_members` marks a command whose list has another meaning if one member is missing.
     """
 
     def __init__(self, **options: Any) -> None:
@@ -162,9 +161,8 @@ class ProfileParser(argparse.ArgumentParser):
         were taken as ADDR, the command would remove that machine. And `transfer a:1` would move
         the leadership away from a:1.
 
-        An address before an id or a plain name counts as ADDR, as in `member remove a:1 3`. A wrong
-        guess then only leaves a:1 unchanged. That is not true with `needs_all_members`, so
-        `member change a:1 2 3` is refused, too.
+        The kind of the next argument does not help, because a list can mix names and ids, as in
+        `member remove a:1 3`.
         """
         name_kind = self.get_default("name_kind")
         first = args[at] if at < len(args) else ""
@@ -175,8 +173,7 @@ class ProfileParser(argparse.ArgumentParser):
         is_list = self._get_positional_actions()[1].nargs != "?"
         if following:
             is_separated = "--" in rest[: len(rest) - len(following)]
-            is_unsafe = self.get_default("needs_all_members") or _ADDRESSES.fullmatch(following[0])
-            if is_separated or not is_list or not is_unsafe:
+            if is_separated or not is_list:
                 return False
         elif options := self.get_default("instead_of_names"):
             return not any(each.partition("=")[0] in options for each in args)
@@ -213,7 +210,7 @@ class ProfileParser(argparse.ArgumentParser):
         if others[0].nargs in ("+", "*") and not str(others[0].metavar).endswith("=HOST:PORT"):
             self.error(
                 f"{args[0]!r} can be an address or a name: pass ADDR as host:port, also if the "
-                f"port is {DEFAULT_PORT}"
+                f"port is {DEFAULT_PORT}, and put `--` before the names"
             )
         return True
 

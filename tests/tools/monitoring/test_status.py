@@ -388,7 +388,7 @@ def test_a_joining_node_that_has_stopped_can_be_removed() -> None:
     observed = observe(report(1, membership=JOINING | {"index": 2}))
     assert [problem.text[-4:] for problem in observed.status(0).problems] == ["wait"]
     observed.record("n:3", REFUSED, 0)
-    assert "member remove ADDR 3" in observed.status(0).problems[-1].text
+    assert "member remove ADDR -- 3" in observed.status(0).problems[-1].text
 
 
 def test_without_a_running_member_the_status_says_to_start_it() -> None:
