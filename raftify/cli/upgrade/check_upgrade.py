@@ -24,7 +24,8 @@ import json
 import os
 import signal
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -174,14 +175,15 @@ async def _run_trial(state: str, source: Path, directory: Path) -> TrialOutcome:
     from raftify.objects.state import context  # noqa: PLC0415 - a slow import
 
     limit = context.DEFAULT_TIME_LIMIT
-    child = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-P", "-m", "raftify.cli.upgrade.trial"),
-        *(state, str(source), str(directory), str(limit)),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.PIPE,
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
-        limit=_LINE_BYTES,
-    )
+    with _blocked_sigint():
+        child = await asyncio.create_subprocess_exec(
+            *(sys.executable, "-P", "-m", "raftify.cli.upgrade.trial"),
+            *(state, str(source), str(directory), str(limit)),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)},
+            limit=_LINE_BYTES,
+        )
     try:
         return await _read_outcome(child, limit)
     finally:
@@ -189,6 +191,23 @@ async def _run_trial(state: str, source: Path, directory: Path) -> TrialOutcome:
             with suppress(ProcessLookupError):
                 child.kill()  # a thread of the program could keep it from ending
         await child.wait()
+
+
+@contextmanager
+def _blocked_sigint() -> Iterator[None]:
+    """Block SIGINT in this thread. A child that starts meanwhile keeps it blocked.
+
+    Ctrl-C reaches the child, too, which would print a stack before this process kills it. A handler
+    in the child would not cover its first imports.
+    """
+    if not hasattr(signal, "pthread_sigmask"):  # Windows
+        yield
+        return
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
 
 
 async def _read_outcome(child: asyncio.subprocess.Process, limit: float) -> TrialOutcome:
