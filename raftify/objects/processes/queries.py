@@ -28,6 +28,8 @@ Invariants:
 - After `stop_after_current`, the child runs at most the query that this method has found. The
   member sends its message before it reads the position, and the child writes the position before it
   looks for a message.
+- The wait for the end of a child delays only the query at its position. The others move to another
+  child, as they do behind a slow query.
 - A result for another process is refused in the child if it does not fit into a message.
 - If no child can start, queries fail with CodeUnavailable. They never run in the member instead.
   After a failed fork, the next one follows `_FORK_DELAY` later.
@@ -210,6 +212,8 @@ class _ChildReadRunner:
         self._task: asyncio.Task[None] | None = None
         #: The child while it can get messages.
         self._child: Child | None = None
+        #: The child while the task waits for its end, which takes long with a broken disk.
+        self._ending_child: Child | None = None
         #: The task waits for a new child, which takes long with a slow `child_setup`.
         self._is_forking = False
         self._idle_check: asyncio.TimerHandle | None = None
@@ -252,12 +256,16 @@ class _ChildReadRunner:
 
     def stop_after_current(self, group: Group[ChildQuery]) -> bool:
         child = self._child
-        if child is None or child.position == IDLE:
+        if self._ending_child is not None:
+            # A group that has arrived during the wait was not sent to that child.
+            position = self._ending_child.position if self._sent else IDLE
+        elif child is None or child.position == IDLE:
             return False
-        child.channel.send(None)
-        position = child.position
-        if position == IDLE:  # the last reply follows at once
-            return False
+        else:
+            child.channel.send(None)
+            position = child.position
+            if position == IDLE:  # the last reply follows at once
+                return False
         self._return_unanswered(group, position)
         self._is_stopping = True
         if position >= self._answered:
@@ -439,7 +447,11 @@ class _ChildReadRunner:
         """Kill the child if it still runs, release its readers, and end its job."""
         # A group that arrives during the wait is for the next child.
         group = self._group
-        ending = await child.end()
+        self._ending_child = child
+        try:
+            ending = await child.end()
+        finally:
+            self._ending_child = None
         with suppress(StorageError):  # the store is closed, or is being replaced
             self._replica.clear_dead_readers()
         verdict = self._verdict

@@ -16,7 +16,7 @@ from raftify import Client, Config, Node, QueryFailed
 from raftify.errors import CodeUnavailable
 from raftify.objects.processes import queries
 from raftify.objects.processes.channel import Channel
-from raftify.objects.processes.template import ChildKind, Template
+from raftify.objects.processes.template import Child, ChildKind, Ending, Template
 from raftify.objects.reads import MAX_SLOW
 from raftify.objects.store.lmdb.file import LmdbRecords
 from raftify.objects.values.methods import is_failure
@@ -306,6 +306,43 @@ async def test_the_end_of_an_idle_child_fails_no_query(node: Node[Library]) -> N
     pid, _ = await node.read(Library.process)
     os.kill(pid, signal.SIGKILL)
     assert (await node.read(Library.process))[0] != pid
+
+
+@pytest.mark.parametrize("has_job", [False, True])
+async def test_a_child_that_does_not_end_holds_no_query(
+    node: Node[Library], monkeypatch: pytest.MonkeyPatch, has_job: bool
+) -> None:
+    """Even SIGKILL does not end a process that waits for a broken disk."""
+    is_ending = asyncio.Event()
+    may_end = asyncio.Event()
+    end = Child.end
+
+    async def end_late(child: Child) -> Ending:
+        is_ending.set()
+        await may_end.wait()
+        return await end(child)
+
+    reads = child_reads(node)
+    reads._runners.close()
+    await until(lambda: all(each._task.done() for each in reads._runners._runners), 10)
+    pid, _ = await node.read(Library.process)
+    await until(lambda: not reads._busy, 10)
+    [runner] = [each for each in reads._idle if each.is_ready()]
+    monkeypatch.setattr(Child, "end", end_late)
+    os.kill(pid, signal.SIGSTOP)
+    calls = []
+    if has_job:
+        calls.append(asyncio.ensure_future(node.read(Library.get, "a")))
+        await until(lambda: bool(runner._sent), 10)
+    runner._disconnect()  # as the idle check does
+    await is_ending.wait()
+    calls.append(asyncio.ensure_future(node.read(Library.get, "a")))
+    try:
+        async with asyncio.timeout(10):
+            assert set(await asyncio.gather(*calls)) == {b"first"}
+    finally:
+        may_end.set()
+    await until(lambda: not (reads._busy or exists(pid)), 10)
 
 
 async def test_queries_fail_while_no_child_can_start(
