@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from msgspec import MsgspecError
+from msgspec import MsgspecError, msgpack
 
 from raftify.concurrency.tasks import BackgroundTasks, run_shielded, settle
 from raftify.concurrency.threads import ThreadWorker
@@ -51,7 +51,6 @@ from raftify.errors import (
 from raftify.errors.arguments import MAX_SECONDS, short_repr
 from raftify.errors.failures import Failure, Repetitions, describe_omitted
 from raftify.errors.text import line_logger, short_line
-from raftify.objects.jobs.claims import Claimed, decode_claimed
 from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRuns, is_async
 from raftify.objects.jobs.steps import EndEffect
 from raftify.objects.jobs.workers.due_jobs import due_jobs_request
@@ -68,6 +67,7 @@ from raftify.objects.jobs.workers.requests import (
     ReportJob,
     ReturnJob,
     TakeJobs,
+    Taken,
     UndoTake,
     WorkAnswer,
     encode_work_request,
@@ -75,7 +75,7 @@ from raftify.objects.jobs.workers.requests import (
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EffectFunction
-from raftify.objects.store.jobs import JobRecord
+from raftify.objects.store.jobs import FRONT, JobRecord, QueueStarts
 from raftify.objects.values.methods import failure_message, is_failure
 
 #: A lease is renewed this many times in each `ttl`.
@@ -84,6 +84,11 @@ _RENEWALS: Final = 4
 _RETRY_DELAY: Final = 0.2
 #: Seconds before the next request for jobs, after a failure or a job of another release.
 _TAKE_DELAY: Final = 1.0
+#: Seconds between two requests of a long search, so that the leader has time for commands.
+_SEARCH_DELAY: Final = 0.1
+#: A busy worker returns to the front of the queues after these seconds. It may now be able to take
+#: a job there, such as a suspect.
+_FRONT_SECONDS: Final = 10.0
 #: A worker that was busy for these seconds opens a new stream. A member closes an unread one.
 _UNREAD_SECONDS: Final = 10.0
 #: Seconds in which a stop returns the jobs and reports the last outcomes. Then the leases end them.
@@ -182,12 +187,12 @@ def _checked_seconds(name: str, value: object, lowest: float, highest: float) ->
     return float(value)
 
 
-def decode_taken(response: bytes) -> Claimed:
+def decode_taken(response: bytes) -> Taken:
     """Return the result of `TakeJobs`, or raise Rejected or MalformedMessage."""
     if is_failure(response):
         raise Rejected(failure_message(response))
     try:
-        return decode_claimed(response)
+        return msgpack.decode(response, type=Taken)
     except (MsgspecError, ValueError, RecursionError) as error:
         raise MalformedMessage(f"cannot decode the jobs of a worker: {error}") from None
 
@@ -296,18 +301,28 @@ class EffectWorker:
 
     async def _take_while_due(self, places: _EffectPlaces) -> None:
         """Take jobs for each free place. Return when the leader has none for this worker."""
+        start = FRONT
+        return_at = self._loop.time() + _FRONT_SECONDS
         while True:
             await self._wait_for_place(places)
             token = secrets.token_bytes(TOKEN_BYTES)
-            taking = asyncio.create_task(self._take(places, token), name="raftify-take-jobs")
+            taking = asyncio.create_task(self._take(places, token, start), name="raftify-take-jobs")
             self._keep(taking)
             self._calls.add(taking)  # after a cancellation, this retrieves its exception
             try:
-                if not await asyncio.shield(taking):
-                    return
+                taken = await asyncio.shield(taking)
             except OutcomeUnknown:
                 await self._send(places.effect.name, UndoTake(places.effect.name, token))
                 raise
+            start = taken.next_start or start
+            if not taken.jobs:
+                if taken.next_start is None:
+                    return
+                await asyncio.sleep(_SEARCH_DELAY)
+                return_at += _SEARCH_DELAY
+            elif self._loop.time() > return_at:
+                start = FRONT
+                return_at = self._loop.time() + _FRONT_SECONDS
 
     async def _wait_for_place(self, places: _EffectPlaces) -> None:
         """Wait until `concurrency` allows a further job. Warn if only ended attempts prevent it."""
@@ -319,9 +334,9 @@ class EffectWorker:
             except TimeoutError:
                 self._warn(places.effect.name, "takes no further job", _STUCK)
 
-    async def _take(self, places: _EffectPlaces, token: bytes) -> bool:
-        """Send one `TakeJobs`, and start the attempts. Return False if it has brought no job."""
-        request = self._new_request(places, token)
+    async def _take(self, places: _EffectPlaces, token: bytes, start: QueueStarts) -> Taken:
+        """Send one `TakeJobs`, and start the attempts."""
+        request = self._new_request(places, token, start)
         self._asks_for_suspect |= request.accepts_suspect
         try:
             response = await self._link.request(encode_work_request(request), self._link.timeout)
@@ -336,9 +351,9 @@ class EffectWorker:
             places.taken[task] = taken
             task.add_done_callback(places.remove)
             self._keep(task)
-        return bool(claimed.jobs)
+        return claimed
 
-    def _new_request(self, places: _EffectPlaces, token: bytes) -> TakeJobs:
+    def _new_request(self, places: _EffectPlaces, token: bytes, start: QueueStarts) -> TakeJobs:
         # Only the lease of an old attempt can have ended.
         before = self._loop.time() - self._ttl / 2
         running = [each.job.key for each in places.taken.values() if each.start < before]
@@ -354,6 +369,7 @@ class EffectWorker:
             [*self._definition.commands],
             running[:MAX_RUNNING_KEYS],
             accepts_suspect=not (has_suspect or self._asks_for_suspect),
+            start=start,
         )
 
     # -- one attempt ------------------------------------------------------------------------

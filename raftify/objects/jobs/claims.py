@@ -57,6 +57,7 @@ from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.state.jobs.periods import Cron, next_time, period_start
 from raftify.objects.store.jobs import (
+    FRONT,
     JOB_BYTES,
     PERIODIC_PREFIX,
     DelayClock,
@@ -66,6 +67,7 @@ from raftify.objects.store.jobs import (
     Pauses,
     Period,
     Queues,
+    QueueStarts,
     decode_job,
 )
 
@@ -360,9 +362,11 @@ class Claimer:
         lost = attempts.lost_terms(job)
         attempts.change(job, state=JobState.HELD, term=term, lost=lost, error=error)
 
-    def _held_jobs(self, queues: list[Queues], claimed: Claimed) -> Iterator[JobRecord]:
+    def _held_jobs(
+        self, queues: list[Queues], claimed: Claimed, start: QueueStarts
+    ) -> Iterator[JobRecord]:
         """Yield some jobs that were held in an earlier term. They get a quarter of a claim."""
-        held = self._jobs.held(filter(self._has_function, queues))
+        held = self._jobs.held(filter(self._has_function, queues), start)
         for term, name in islice(held, _CLAIM_JOBS // 4):
             if term >= max(self._attempts.term, 1):
                 return
@@ -371,7 +375,12 @@ class Claimer:
                 yield job
 
     def _due_jobs(
-        self, queues: list[Queues], running: set[str], claimed: Claimed, limit: int = _CLAIM_JOBS
+        self,
+        queues: list[Queues],
+        running: set[str],
+        claimed: Claimed,
+        limit: int = _CLAIM_JOBS,
+        start: QueueStarts = FRONT,
     ) -> Iterator[JobRecord]:
         """Yield the due jobs: held ones, those that wait for `retry_at`, and those with a `time`.
 
@@ -379,9 +388,9 @@ class Claimer:
         the jobs that the caller reads at most.
         """
         if self._jobs.count_held():
-            yield from self._held_jobs(queues, claimed)
+            yield from self._held_jobs(queues, claimed, start)
         retries = 0
-        for time, name in self._jobs.queue(queues, is_retry=True):
+        for time, name in self._jobs.queue(queues, is_retry=True, start=start):
             if time > self._elapsed:
                 claimed.next_elapsed = min(claimed.next_elapsed, time)
                 break
@@ -394,7 +403,7 @@ class Claimer:
                 if (retries := retries + 1) == limit // 2:
                     claimed.next_time = 0.0
                     break
-        for time, name in self._jobs.queue(queues, is_retry=False):
+        for time, name in self._jobs.queue(queues, is_retry=False, start=start):
             if time > self._now:
                 claimed.next_time = min(claimed.next_time, time)
                 break

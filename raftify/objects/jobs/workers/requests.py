@@ -27,9 +27,10 @@ from typing import Annotated, Final
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
 from raftify.errors import Rejected
+from raftify.objects.jobs.claims import Claimed
 from raftify.objects.prefixes import WORK_PREFIX
 from raftify.objects.state.jobs.scheduling import MAX_CALL_BYTES
-from raftify.objects.store.jobs import MAX_NAME_BYTES
+from raftify.objects.store.jobs import FRONT, MAX_NAME_BYTES, QueueStarts
 
 #: The limits for the seconds of a lease. Each renewal writes the job again, so it must be rare.
 MIN_TTL: Final = 1.0
@@ -50,7 +51,7 @@ _JobKey = Annotated[str, Meta(max_length=36)]
 
 
 class TakeJobs(Struct, array_like=True, tag=True):
-    """Begins the attempts of some due jobs of one effect. Its result is `Claimed`, or a failure.
+    """Begins the attempts of some due jobs of one effect. Its result is `Taken`, or a failure.
 
     Attributes:
         ttl: the seconds after its last renewal at which a job returns to its queue.
@@ -58,6 +59,7 @@ class TakeJobs(Struct, array_like=True, tag=True):
         commands: those of the worker's release. It cannot encode a result for another `then`.
         running: the keys of jobs that the worker still runs, although their leases can have ended.
         accepts_suspect: the worker runs no job that has lost several workers; see `leases.py`.
+        start: `Taken.next_start` of an earlier request, to continue its search.
     """
 
     effect: str
@@ -68,6 +70,18 @@ class TakeJobs(Struct, array_like=True, tag=True):
     commands: list[str] = []
     running: Annotated[list[_JobKey], Meta(max_length=MAX_RUNNING_KEYS)] = []
     accepts_suspect: bool = True
+    start: QueueStarts = FRONT
+
+
+class Taken(Claimed):
+    """The result of `TakeJobs`.
+
+    Attributes:
+        next_start: is set if the search has passed over jobs that the worker cannot take, and has
+            then reached a limit. Further jobs can be due behind these positions.
+    """
+
+    next_start: QueueStarts | None = None
 
 
 class UndoTake(Struct, array_like=True, tag=True):

@@ -32,7 +32,7 @@ from raftify.errors import RaftifyError, Rejected, UnsupportedCommand
 from raftify.errors.failures import with_place
 from raftify.errors.text import short_line
 from raftify.objects.jobs.attempts import Attempts, has_used_attempts, has_workers, limits_of
-from raftify.objects.jobs.claims import Claimed, Claimer
+from raftify.objects.jobs.claims import Claimer
 from raftify.objects.jobs.releases import describe_missing
 from raftify.objects.jobs.workers.leases import WorkerLeases, is_suspect
 from raftify.objects.jobs.workers.requests import (
@@ -41,6 +41,7 @@ from raftify.objects.jobs.workers.requests import (
     ReportJob,
     ReturnJob,
     TakeJobs,
+    Taken,
     UndoTake,
     WorkAnswer,
     WorkRequest,
@@ -56,6 +57,7 @@ from raftify.objects.values.methods import Method, describe_error, encode_failur
 
 #: One `TakeJobs` reads at most this number of jobs, and no further job after these bytes. The
 #: number is high, because the jobs that this worker cannot take stay at the front of the queue.
+#: The worker's next request continues behind them.
 _READ_JOBS: Final = 2048
 _READ_BYTES: Final = 4 << 20
 #: It changes no further job after these bytes, because it writes each one to the log again.
@@ -265,9 +267,9 @@ def _for_worker(job: JobRecord) -> JobRecord:
 class _JobTaker(Claimer):
     """Begins the attempts for one `TakeJobs`."""
 
-    def take(self, request: TakeJobs) -> Claimed:
+    def take(self, request: TakeJobs) -> Taken:
         """Return the jobs whose attempts have begun. They have no lease yet."""
-        claimed = self._new_result()
+        claimed = Taken(context=self._new_result().context)
         queues = Queues(request.effect, is_effect=True)
         if self._jobs.pauses().cause_for(queues) is not None:
             return claimed
@@ -275,8 +277,10 @@ class _JobTaker(Claimer):
         accepts_suspect = request.accepts_suspect
         read_bytes = 0
         changed_bytes = 0
-        due = self._due_jobs([queues], {*request.running}, claimed, _READ_JOBS)
-        for job in islice(due, _READ_JOBS):
+        is_full = False
+        start = request.start
+        due = self._due_jobs([queues], {*request.running}, claimed, _READ_JOBS, start)
+        for count, job in enumerate(due, 1):
             read_bytes += job.size
             if job.command in commands and (accepts_suspect or not is_suspect(job)):
                 changed_bytes += job.size
@@ -285,7 +289,14 @@ class _JobTaker(Claimer):
                 elif (begun := self._begin_attempt(job)) is not None:
                     claimed.jobs.append(begun)
                     accepts_suspect = accepts_suspect and not is_suspect(job)
-            is_full = read_bytes > _READ_BYTES or changed_bytes > _CHANGED_BYTES
+            else:
+                start = start.at(job)
+            is_full = (
+                count == _READ_JOBS or read_bytes > _READ_BYTES or changed_bytes > _CHANGED_BYTES
+            )
             if is_full or len(claimed.jobs) == request.limit:
                 break
+        # `_due_jobs` sets `next_time` to 0 if it can have left a queue early.
+        if (is_full or claimed.next_time == 0) and start != request.start:
+            claimed.next_start = start
         return claimed
