@@ -44,7 +44,7 @@ CORRECTION_PREFIX: Final = b"\xc1correct"
 PAGE_PREFIX: Final = b"\xc1records"
 #: Begins the request of a worker. An encoded `WorkRequest` follows.
 WORK_PREFIX: Final = b"\xc1work"
-#: Begins the request for the stream that tells a worker about due jobs. Its effect follows.
+#: Begins the request for the stream that tells a worker about due jobs; see `due_jobs_request`.
 DUE_JOBS_PREFIX: Final = b"\xc1due"
 #: A complete query with an empty response. It waits until the member can answer queries.
 EMPTY_QUERY: Final = b"\xc1empty"

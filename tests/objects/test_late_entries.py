@@ -183,7 +183,9 @@ async def test_a_requested_snapshot_has_the_late_entries(members: Members) -> No
 @replicated(Bank)
 async def test_no_entry_is_late_while_a_stream_is_open(members: Members, kind: str) -> None:
     async def follow(member: Member[Bank]) -> None:
-        messages = await member.watch() if kind == "watch" else member._stream(due_jobs_request(""))
+        messages = (
+            await member.watch() if kind == "watch" else member._stream(due_jobs_request("", b""))
+        )
         async for _ in messages:
             pass
 

@@ -281,8 +281,8 @@ class EffectWorker:
         name = places.effect.name
         while True:
             try:
-                await self._take_while_due(places)
-                await self._take_after_signals(places)
+                group = await self._take_while_due(places)
+                await self._take_after_signals(places, group)
             except RaftifyError as error:
                 if self._note_if_final(error):
                     return
@@ -290,17 +290,21 @@ class EffectWorker:
                     self._unanswered.add(name)
                 await asyncio.sleep(_TAKE_DELAY)
 
-    async def _take_after_signals(self, places: _EffectPlaces) -> None:
-        """Take jobs after each signal of one stream. Return if the member may have closed it."""
-        async with aclosing(self._link.stream(due_jobs_request(places.effect.name))) as signals:
+    async def _take_after_signals(self, places: _EffectPlaces, group: bytes) -> None:
+        """Take jobs after each signal of one stream.
+
+        Return if the member may have closed the stream, or if the leader names another group.
+        """
+        request = due_jobs_request(places.effect.name, group)
+        async with aclosing(self._link.stream(request)) as signals:
             async for _ in signals:
                 start = self._loop.time()
-                await self._take_while_due(places)
-                if self._loop.time() - start > _UNREAD_SECONDS:
+                new_group = await self._take_while_due(places)
+                if new_group != group or self._loop.time() - start > _UNREAD_SECONDS:
                     return
 
-    async def _take_while_due(self, places: _EffectPlaces) -> None:
-        """Take jobs for each free place. Return when the leader has none for this worker."""
+    async def _take_while_due(self, places: _EffectPlaces) -> bytes:
+        """Take jobs for each free place, until the leader has none. Return `Taken.group`."""
         start = FRONT
         return_at = self._loop.time() + _FRONT_SECONDS
         while True:
@@ -317,7 +321,7 @@ class EffectWorker:
             start = taken.next_start or start
             if not taken.jobs:
                 if taken.next_start is None:
-                    return
+                    return taken.group
                 await asyncio.sleep(_SEARCH_DELAY)
                 return_at += _SEARCH_DELAY
             elif self._loop.time() > return_at:

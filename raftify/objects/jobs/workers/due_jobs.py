@@ -10,19 +10,22 @@ after each entry that adds or removes a job, at the time of the next job, and on
 other changes. For example, ten workers wait for `render`, and five for `resize`. A command
 schedules two jobs of `render`. The two workers of `render` that have waited longest get a signal.
 
-A signal is only a hint. A worker can die with its signal, and a read-only client can open streams
-although it gets no job. So if the first job of an effect is still due after a second, all streams
-of that effect get a signal. The member can also lag behind, so each stream has a signal after
-`_IDLE_SECONDS`.
+A read-only client can open streams, too, and must not take the signals of the workers. So each
+stream names a *group*, and each group gets its own signals. The group of the workers is a secret in
+the answer to `TakeJobs`, which a read-only client cannot send. The member need not know the secret.
+
+A signal is only a hint, because a worker can die with its signal. So if the first job of an effect
+is still due after a second, all streams of that effect get a signal. The member can also lag
+behind, so each stream has a signal after `_IDLE_SECONDS`.
 
 Invariants:
 
-- Each count gives at most one signal for each due job, and for each stream. A worker takes all jobs
-  that it can after one signal, so further ones would only cause requests without a result.
+- Each count gives a waiting group at most one signal for each due job, and for each stream. A
+  worker takes all jobs that it can after one signal, so further ones would bring no job.
 - The exception is the signal for all streams. A job causes it only once, because no worker may be
   able to take that job.
-- Without a waiting worker, nothing is counted. The work of a count does not depend on the number of
-  the workers, and layer 1 limits the number of their streams.
+- Without a waiting worker, nothing is counted. The work of a count depends on the number of the
+  groups, and not on that of the workers. Layer 1 limits the number of the streams.
 """
 
 from __future__ import annotations
@@ -37,6 +40,7 @@ from itertools import islice
 from typing import Final, NamedTuple
 
 from raftify.errors import NodeStopped, RaftifyError, Rejected
+from raftify.objects.jobs.workers.requests import GROUP_BYTES
 from raftify.objects.prefixes import DUE_JOBS_PREFIX
 from raftify.objects.store.jobs import MAX_NAME_BYTES, Jobs, Queues
 from raftify.objects.store.records import Reader
@@ -66,9 +70,16 @@ class DueCount(NamedTuple):
     first: dict[str, tuple[float, str]]
 
 
-def due_jobs_request(effect: str) -> bytes:
-    """Return the request for `DueJobs.stream`."""
-    return DUE_JOBS_PREFIX + effect.encode()
+class _Group(NamedTuple):
+    """Identifies the streams that share their signals."""
+
+    effect: str
+    secret: bytes
+
+
+def due_jobs_request(effect: str, group: bytes) -> bytes:
+    """Return the request for `DueJobs.stream`. `group` is `Taken.group`."""
+    return DUE_JOBS_PREFIX + group + effect.encode()
 
 
 class DueJobs:
@@ -94,10 +105,11 @@ class DueJobs:
         self._read = read
         self._interval = interval
         self._loop = asyncio.get_running_loop()
-        #: The futures of the waiting workers by effect, the oldest first.
-        self._waiters: dict[str, dict[asyncio.Future[None], None]] = {}
-        #: The due jobs of the last count for which no worker has got a signal.
-        self._unsignaled = Counter[str]()
+        #: The futures of the waiting workers by group, the oldest first.
+        self._waiters: dict[_Group, dict[asyncio.Future[None], None]] = {}
+        #: The due jobs of the last count by effect, and the signals of each group since then.
+        self._due = Counter[str]()
+        self._signaled = Counter[_Group]()
         #: By effect: its first due job, and the time at which all its streams get a signal.
         self._first: dict[str, tuple[tuple[float, str], float]] = {}
         #: The number of the counts so far.
@@ -111,18 +123,25 @@ class DueJobs:
 
     async def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
         """Yield the signals for a `due_jobs_request`. Raise NodeStopped when the member stops."""
-        if len(data) > len(DUE_JOBS_PREFIX) + MAX_NAME_BYTES:
+        data = data[len(DUE_JOBS_PREFIX) :]
+        if len(data) > GROUP_BYTES + MAX_NAME_BYTES:
             raise Rejected(f"the name of an effect has at most {MAX_NAME_BYTES} bytes")
-        effect = data[len(DUE_JOBS_PREFIX) :].decode(errors="replace")
+        group = _Group(data[GROUP_BYTES:].decode(errors="replace"), data[:GROUP_BYTES])
         signaled_at = -1
-        async with self._prompt_apply:
-            while not self._has_ended:
-                if self._unsignaled[effect] and signaled_at < self._counts:
-                    self._unsignaled[effect] -= 1
-                else:
-                    await self._wait(effect)
-                signaled_at = self._counts
-                yield b"due"
+        try:
+            async with self._prompt_apply:
+                while not self._has_ended:
+                    has_job = self._signaled[group] < self._due[group.effect]
+                    if has_job and signaled_at < self._counts:
+                        self._signaled[group] += 1
+                    else:
+                        await self._wait(group)
+                    signaled_at = self._counts
+                    yield b"due"
+        finally:
+            # A client can name any number of groups before the next count.
+            if group not in self._waiters:
+                self._signaled.pop(group, None)
         raise NodeStopped("this member is stopping")
 
     async def run(self) -> None:
@@ -137,8 +156,8 @@ class DueJobs:
                         await self._changed.wait()
         finally:
             self._has_ended = True
-            for effect in self._waiters:
-                self._signal(effect, len(self._waiters[effect]))
+            for group in self._waiters:
+                self._signal(group)
 
     def _on_job_count(self) -> None:
         """Start the next count. This runs on the state machine's thread."""
@@ -146,9 +165,9 @@ class DueJobs:
             self._is_stale = True
             self._loop.call_soon_threadsafe(self._changed.set)
 
-    async def _wait(self, effect: str) -> None:
+    async def _wait(self, group: _Group) -> None:
         future = self._loop.create_future()
-        waiters = self._waiters.setdefault(effect, {})
+        waiters = self._waiters.setdefault(group, {})
         waiters[future] = None
         self._has_waiter.set()
         try:
@@ -156,7 +175,7 @@ class DueJobs:
         finally:
             del waiters[future]
             if not waiters:
-                del self._waiters[effect]
+                del self._waiters[group]
             if not self._waiters:
                 self._has_waiter.clear()
 
@@ -169,9 +188,11 @@ class DueJobs:
         except RaftifyError:  # the next count tries again
             return self._interval
         self._counts += 1
-        self._unsignaled = count.due
-        for effect, due in count.due.items():
-            self._unsignaled[effect] = due - self._signal(effect, due)
+        self._due = count.due
+        self._signaled.clear()
+        for group in self._waiters:
+            if due := count.due.get(group.effect):
+                self._signaled[group] = self._signal(group, due)
         self._signal_for_left_jobs(count.first)
         return min(count.seconds, self._interval)
 
@@ -185,13 +206,15 @@ class DueJobs:
             if known != job:
                 deadline = now + _LEFT_SECONDS
             elif deadline <= now:
-                self._signal(effect, len(self._waiters.get(effect, ())))
+                for group in self._waiters:
+                    if group.effect == effect:
+                        self._signal(group)
                 deadline = math.inf
             self._first[effect] = job, deadline
 
-    def _signal(self, effect: str, limit: int) -> int:
-        """Wake up to `limit` workers of `effect`, and return their number."""
-        waiting = (future for future in self._waiters.get(effect, ()) if not future.done())
+    def _signal(self, group: _Group, limit: int | None = None) -> int:
+        """Wake up to `limit` workers of `group`, and return their number."""
+        waiting = (future for future in self._waiters[group] if not future.done())
         woken = [*islice(waiting, limit)]
         for future in woken:
             future.set_result(None)

@@ -40,6 +40,8 @@ MAX_TAKEN_JOBS: Final = 64
 #: The highest number of keys in `TakeJobs.running`.
 MAX_RUNNING_KEYS: Final = 256
 TOKEN_BYTES: Final = 16
+#: The length of `Taken.group`.
+GROUP_BYTES: Final = 16
 #: The limit for the name of a worker, in characters.
 MAX_WORKER_NAME: Final = 100
 #: The limit for a whole request: the largest result, and room for the other fields.
@@ -79,9 +81,11 @@ class Taken(Claimed):
     Attributes:
         next_start: is set if the search has passed over jobs that the worker cannot take, and has
             then reached a limit. Further jobs can be due behind these positions.
+        group: the secret for the stream of signals; see `due_jobs.py`.
     """
 
     next_start: QueueStarts | None = None
+    group: bytes = bytes(GROUP_BYTES)
 
 
 class UndoTake(Struct, array_like=True, tag=True):

@@ -23,6 +23,7 @@ Invariants:
 
 from __future__ import annotations
 
+import secrets
 from itertools import islice
 from typing import Final
 
@@ -36,6 +37,7 @@ from raftify.objects.jobs.claims import Claimer
 from raftify.objects.jobs.releases import describe_missing
 from raftify.objects.jobs.workers.leases import WorkerLeases, is_suspect
 from raftify.objects.jobs.workers.requests import (
+    GROUP_BYTES,
     MAX_WORKER_NAME,
     JobRequest,
     ReportJob,
@@ -71,6 +73,8 @@ _FREE_GROWTH: Final = 1024
 _MISMATCH_DELAY: Final = 10.0
 #: The limit for the place of a failure, in bytes.
 _PLACE_BYTES: Final = 100
+#: `Taken.group` of this process. It is in no record, because a read-only client must not learn it.
+_GROUP: Final = secrets.token_bytes(GROUP_BYTES)
 _STOPPED: Final = "its worker has stopped during the attempt"
 
 
@@ -269,7 +273,7 @@ class _JobTaker(Claimer):
 
     def take(self, request: TakeJobs) -> Taken:
         """Return the jobs whose attempts have begun. They have no lease yet."""
-        claimed = Taken(context=self._new_result().context)
+        claimed = Taken(context=self._new_result().context, group=_GROUP)
         queues = Queues(request.effect, is_effect=True)
         if self._jobs.pauses().cause_for(queues) is not None:
             return claimed
