@@ -254,7 +254,7 @@ def find_lost_change(
         return None
     commands = GlobalsSearch(definition)
     commands.run()
-    searches = {name: _EffectSearch(definition, each) for name, each in commands._effects.items()}
+    searches = {name: _EffectSearch(definition, each) for name, each in commands.effects.items()}
     for search in searches.values():
         search.run()
     writers = {name: search for name, search in searches.items() if search._changed}
@@ -287,9 +287,7 @@ def names_in_commands(definition: Definition) -> set[str]:
     """Return the names in the code that the commands can reach, also those that it imports."""
     search = GlobalsSearch(definition)
     search.run()
-    functions = [value for value in search._seen.values() if _is_a(value, FunctionType)]
-    codes: list[CodeType] = [cast("FunctionType", function).__code__ for function in functions]
-    return {part for code in codes for name in code.co_names for part in name.split(".")}
+    return {part for code in search.codes() for name in code.co_names for part in name.split(".")}
 
 
 @dataclass(slots=True)
@@ -372,7 +370,7 @@ class GlobalsSearch:
         self._functions: list[FunctionType] = []
         self._classes: list[type] = []
         #: The effects that the code can schedule, by their names.
-        self._effects: dict[str, EffectFunction[..., Any, Any]] = {}
+        self.effects: dict[str, EffectFunction[..., Any, Any]] = {}
         #: The names of all attributes that the code uses, and of those whose object it changes.
         self._attributes: set[str] = set()
         self._changed_attributes: set[str] = set()
@@ -406,6 +404,11 @@ class GlobalsSearch:
             for function in (migration.finish, *(m.function for m in migration._raftify_methods)):
                 self._visit(function)
             self._visit(migration)
+
+    def codes(self) -> list[CodeType]:
+        """Return the code of the functions that `run` has found."""
+        functions = [value for value in self._seen.values() if _is_a(value, FunctionType)]
+        return [cast("FunctionType", function).__code__ for function in functions]
 
     def digests(self) -> dict[str, bytes]:
         """Return the hashes of the values that the code reads and does not change."""
@@ -478,7 +481,7 @@ class GlobalsSearch:
         if _is_simple(value) or id(value) in self._seen:
             return
         if _is_a(value, EffectFunction):
-            self._effects[value.name] = value
+            self.effects[value.name] = value
         if _is_a(value, (*_PLAIN, ModuleType, EffectFunction)):
             return
         self._seen[id(value)] = value

@@ -18,7 +18,7 @@ stored bytes, and a text for the reader: `{"hex": "c70101...", "shown": "2030-01
 
 Invariants:
 
-- The text depends only on the shapes, their names and their order.
+- The text depends only on the releases, their names and their order.
 - The file is replaced atomically, so an interruption loses no recorded release.
 """
 
@@ -36,21 +36,28 @@ from raftify.objects.values.codec import unpack
 from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.json.display import show_value
 from raftify.objects.values.keys import FieldLayout, KeyLayout
+from raftify.testing.objects.release_jobs import job_functions
 
 
 class RecordedRelease(Struct):
-    """What a release stores: the parts of its `Shape`, and the keys of its indexes by identity."""
+    """What a release stores: the parts of its `Shape`, and the keys of its indexes by identity.
+
+    Attributes:
+        jobs: the result of `job_functions`.
+    """
 
     version: int
     classes: list[str]
     fields: dict[str, FieldLayout]
     indexes: dict[str, KeyLayout]
+    jobs: dict[str, FieldLayout]
 
     @classmethod
     def of(cls, definition: Definition) -> RecordedRelease:
         shape = definition.shape
         indexes = {index.identity: index.keys.layout for index in definition.indexes.values()}
-        return cls(shape.version, shape.classes, shape.fields, dict(sorted(indexes.items())))
+        jobs = job_functions(definition)
+        return cls(shape.version, shape.classes, shape.fields, dict(sorted(indexes.items())), jobs)
 
 
 class _Line(Struct):
@@ -89,6 +96,7 @@ def _release_data(release: RecordedRelease) -> dict[str, object]:
         "classes": _Line(release.classes),
         "fields": {name: _field_data(field) for name, field in release.fields.items()},
         "indexes": {name: _Line(to_builtins(key)) for name, key in release.indexes.items()},
+        "jobs": {label: _field_data(each) for label, each in release.jobs.items()},
     }
 
 
@@ -115,16 +123,16 @@ def _default_data(default: bytes) -> object:
 
 def _read_release(data: Any) -> RecordedRelease:
     """Convert the parsed JSON of one release. Wrong data raises one of several exceptions."""
-    fields = {
-        name: FieldLayout(
-            convert(field["key"], KeyLayout) if "key" in field else None,
-            [_read_type(layout) for layout in field["types"]],
-        )
-        for name, field in data["fields"].items()
-    }
+    fields = {name: _read_field(field) for name, field in data["fields"].items()}
+    jobs = {label: _read_field(each) for label, each in data["jobs"].items()}
     indexes = convert(data["indexes"], dict[str, KeyLayout])
     classes = convert(data["classes"], list[str])
-    return RecordedRelease(convert(data["version"], int), classes, fields, indexes)
+    return RecordedRelease(convert(data["version"], int), classes, fields, indexes, jobs)
+
+
+def _read_field(data: Any) -> FieldLayout:
+    key = convert(data["key"], KeyLayout) if "key" in data else None
+    return FieldLayout(key, [_read_type(layout) for layout in data["types"]])
 
 
 def _read_type(data: Any) -> TypeLayout:

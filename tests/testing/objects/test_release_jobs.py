@@ -1,0 +1,165 @@
+"""`check_releases` finds a release that cannot run the waiting jobs of an earlier one."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftify import Migration, State, StoredAs, Table, UpgradeRefused, command, context, effect
+from raftify.objects.state.jobs.effects import EFFECTS
+from raftify.testing import CheckFailed, check_releases, record_release, upgraded
+
+
+@dataclass
+class Order:
+    refund: bool = False
+
+
+@effect
+def mail_invoice(order: int) -> None: ...
+
+
+def remind_later(desk: Base) -> None:
+    context().schedule(None, type(desk).remind)
+
+
+@StoredAs("Desk")
+class Base(State):
+    orders: Table[int, Order]
+
+    @command
+    def mailed(self, result: None) -> None: ...
+
+    @command
+    def visit(self, order: int) -> None: ...
+
+    @command(internal=True)
+    def remind(self) -> None: ...
+
+
+@StoredAs("Desk")
+class Old(Base):
+    @command
+    def place(self, order: int) -> None:
+        self.orders[order] = Order()
+        if self.orders[order].refund:
+            self.refund()
+        self._schedule(order)
+
+    def _schedule(self, order: int) -> None:
+        context().schedule(None, Old.expire, order).named(f"expire-{order}")
+        context().schedule(None, mail_invoice, order).then(type(self).mailed)
+        remind_later(self)
+
+    @command
+    def visit_all(self) -> None:
+        target: Any = self.visit
+        context().for_each(self.orders, target)
+
+    @command
+    def refund(self) -> None: ...
+
+    @command
+    def expire(self, order: int) -> None: ...
+
+
+class Empty(Migration, version=2):
+    pass
+
+
+class Removed(Base, version=2, migrations=[Empty]):
+    pass
+
+
+class OtherType(Base, version=2, migrations=[Empty]):
+    @command
+    def expire(self, order: str) -> None: ...
+
+
+class Required(Base, version=2, migrations=[Empty]):
+    @command
+    def expire(self, order: int, reason: str) -> None: ...
+
+
+class Fewer(Base, version=2, migrations=[Empty]):
+    @command
+    def expire(self) -> None: ...
+
+
+class Wider(Base, version=2, migrations=[Empty]):
+    @command
+    def expire(self, order: int | str, reason: str = "") -> None: ...
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    record_release(Old, tmp_path / "file", "1.0")
+    return tmp_path / "file"
+
+
+def with_jobs() -> Old:
+    old = Old()
+    old.place(17)
+    return old
+
+
+def test_only_the_functions_of_jobs_are_recorded(file: Path) -> None:
+    assert [*json.loads(file.read_text())["1.0"]["jobs"]] == [
+        "command expire",
+        "command mailed",
+        "command remind",
+        "command visit",
+        "effect mail_invoice",
+    ]
+
+
+@pytest.mark.parametrize(
+    ("kind", "problem"),
+    [
+        (Removed, "the command `expire`, which is missing"),
+        (OtherType, "`expire.order`"),
+        (Required, "`expire.reason`"),
+        (Fewer, "`expire.order`"),
+    ],
+)
+def test_the_check_fails_if_a_site_would_refuse(
+    file: Path, kind: type[State], problem: str
+) -> None:
+    with pytest.raises(UpgradeRefused, match="the waiting job"):
+        upgraded(with_jobs(), kind)
+    with pytest.raises(CheckFailed, match=problem):
+        check_releases(kind, file)
+
+
+def test_wider_parameters_and_the_removal_of_other_commands_pass(file: Path) -> None:
+    upgraded(with_jobs(), Wider)
+    check_releases(Wider, file)
+
+
+def test_a_missing_effect_fails(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(EFFECTS, "mail_invoice")
+    with pytest.raises(CheckFailed, match="the effect `mail_invoice`, which is missing"):
+        check_releases(Wider, file)
+
+
+def test_a_job_can_outlive_the_migration_of_its_release(file: Path) -> None:
+    @StoredAs("Wider")
+    class Squashed(Base, version=2):
+        pass
+
+    record_release(Wider, file, "2.0")
+    with pytest.raises(CheckFailed, match=r"from 1\.0: a waiting job"):
+        check_releases(Squashed, file)
+
+
+def test_a_function_can_go_after_its_entry_in_the_file(file: Path) -> None:
+    with pytest.raises(CheckFailed, match="`expire`"):
+        check_releases(Base, file)
+    releases = json.loads(file.read_text())
+    del releases["1.0"]["jobs"]["command expire"]
+    file.write_text(json.dumps(releases))
+    check_releases(Base, file)
