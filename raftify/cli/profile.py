@@ -110,6 +110,7 @@ class ProfileParser(argparse.ArgumentParser):
             self.error("no option takes the secret, because `ps` would show it: use --secret-file")
         if not self.get_default("has_connection") or {"-h", "--help"} & set(args):
             return super().parse_known_args(args, namespace)
+        self._refuse_options_among_names(args)
         try:
             profile = _read_profile()
         except ConfigError as error:
@@ -134,6 +135,18 @@ class ProfileParser(argparse.ArgumentParser):
         for key in profile.keys() - ignored:
             setattr(parsed, key, getattr(parsed, key) or profile[key])
         return parsed, rest
+
+    def _refuse_options_among_names(self, args: list[str]) -> None:
+        """Exit if an option follows `--`, where argparse would take it for a name.
+
+        `member block a:1 -- b --cluster-id bank` would not check the cluster. A single name is
+        accepted, because a job can have any name.
+        """
+        names = args[args.index("--") + 1 :] if "--" in args else []
+        if self.get_default("name_kind") and len(names) > 1:
+            for option in (name.partition("=")[0] for name in names):
+                if option in self._option_string_actions:
+                    self.error(f"{option} would be a name after `--`: put the options before ADDR")
 
     def _with_address(self, args: list[str], profile: dict[str, Any]) -> list[str]:
         """Return `args` with the default address inserted, unless they have an address."""

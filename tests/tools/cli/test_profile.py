@@ -62,6 +62,7 @@ def profile(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
         ("jobs drop --json -- mail:17", {"names": ["mail:17"]}),
         ("jobs drop c:1 -- mail:17", {"addresses": ["c:1"], "names": ["mail:17"]}),
         ("jobs retry c:1 -- mail-17", {"addresses": ["c:1"], "names": ["mail-17"]}),
+        ("jobs drop -- --json", {"names": ["--json"]}),
         ("jobs retry --all c:1", {"addresses": ["c:1"], "names": []}),
         ("jobs drop c:1 --function=mail", {"addresses": ["c:1"], "names": []}),
         ("describe node", {"addresses": ["a:1"]}),
@@ -134,6 +135,23 @@ def test_a_name_that_can_be_the_address_is_refused(
     with pytest.raises(SystemExit):
         make_parser().parse_args(command.split())
     assert f"can be ADDR or {subject}. If it is" in capsys.readouterr().err
+
+
+@pytest.mark.usefixtures("profile")
+@pytest.mark.parametrize(
+    "command",
+    [
+        "member block a:1 -- beta --cluster-id bank",
+        "member remove a:1 -- --force 3",
+        "jobs drop a:1 -- mail-17 --cluster-id=bank",
+    ],
+)
+def test_an_option_among_the_names_is_refused(
+    command: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        make_parser().parse_args(command.split())
+    assert "put the options before ADDR" in capsys.readouterr().err
 
 
 def test_without_a_default_address_the_first_argument_is_the_address() -> None:
