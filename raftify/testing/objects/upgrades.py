@@ -95,7 +95,7 @@ def warn_about_held_jobs(definition: Definition, records: Overlay, *, stacklevel
         warnings.warn(
             f"{definition.name} holds waiting jobs ({count:,}), because each {cause}. They run "
             "only under a release that has their code. Unless this is a rollback, keep the old "
-            "function with its parameters, or mark a renamed one with `StoredAs`",
+            "function with its name and its parameters; a renamed parameter needs `StoredAs`",
             stacklevel=stacklevel + 1,
         )
 
