@@ -163,3 +163,10 @@ def test_a_function_can_go_after_its_entry_in_the_file(file: Path) -> None:
     del releases["1.0"]["jobs"]["command expire"]
     file.write_text(json.dumps(releases))
     check_releases(Base, file)
+
+
+def test_a_second_record_of_a_release_cannot_have_further_jobs(tmp_path: Path) -> None:
+    record_release(Base, tmp_path / "file", "1.0")
+    record_release(Base, tmp_path / "file", "1.0")
+    with pytest.raises(CheckFailed, match="under a new name"):
+        record_release(Old, tmp_path / "file", "1.0")
