@@ -8,6 +8,8 @@ reads the code that the commands can reach. For example, `schedule(when, Shop.ex
 Invariants:
 
 - The search runs no command. So it cannot find a function that `getattr` selects.
+- An internal command is meant for jobs, so it counts even if the search does not find it. That does
+  not apply to a periodic one, because a new release replaces its periodic job.
 - The parameters are compared like the fields of a record: they can only become wider.
 """
 
@@ -38,6 +40,9 @@ def job_functions(definition: Definition) -> dict[str, FieldLayout]:
     search = GlobalsSearch(definition)
     search.run()
     methods = [each._method for each in search.effects.values()]
+    for name, method in definition.commands.items():
+        if method.is_internal and name not in definition.periods:
+            methods.append(method)
     for code in search.codes():
         methods += _named_in(code, definition)
     by_label = {f"{method.kind} {method.name}": method for method in methods}

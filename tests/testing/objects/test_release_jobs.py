@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import dataclass
+from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
@@ -170,3 +171,23 @@ def test_a_second_record_of_a_release_cannot_have_further_jobs(tmp_path: Path) -
     record_release(Base, tmp_path / "file", "1.0")
     with pytest.raises(CheckFailed, match="under a new name"):
         record_release(Old, tmp_path / "file", "1.0")
+
+
+class Steps(State):
+    @command
+    def begin(self, step: str) -> None:
+        context().schedule(None, STEPS[step])
+
+    @command(internal=True)
+    def ship(self) -> None: ...
+
+    @command(every=timedelta(hours=1))
+    def tidy(self) -> None: ...
+
+
+STEPS = {"paid": Steps.ship}
+
+
+def test_each_internal_command_is_recorded_unless_it_is_periodic(tmp_path: Path) -> None:
+    record_release(Steps, tmp_path / "file", "1.0")
+    assert [*json.loads((tmp_path / "file").read_text())["1.0"]["jobs"]] == ["command ship"]
