@@ -86,6 +86,10 @@ _RETRY_DELAY: Final = 0.2
 _TAKE_DELAY: Final = 1.0
 #: Seconds between two requests of a long search, so that the leader has time for commands.
 _SEARCH_DELAY: Final = 0.1
+#: Seconds of the pause after a search, for each job that it has passed over, and at most. The next
+#: search reads these jobs again. Without the pause, a few old workers could occupy the leader.
+_PAUSE_PER_SKIPPED: Final = 0.001
+_MAX_SEARCH_PAUSE: Final = 60.0
 #: A busy worker returns to the front of the queues after these seconds. It may now be able to take
 #: a job there, such as a suspect.
 _FRONT_SECONDS: Final = 10.0
@@ -306,6 +310,7 @@ class EffectWorker:
     async def _take_while_due(self, places: _EffectPlaces) -> bytes:
         """Take jobs for each free place, until the leader has none. Return `Taken.group`."""
         start = FRONT
+        skipped = 0
         return_at = self._loop.time() + _FRONT_SECONDS
         while True:
             await self._wait_for_place(places)
@@ -319,13 +324,18 @@ class EffectWorker:
                 await self._send(places.effect.name, UndoTake(places.effect.name, token))
                 raise
             start = taken.next_start or start
+            # Without `next_start`, the next request passes over the same jobs again.
+            if taken.next_start or not taken.jobs:
+                skipped += taken.skipped
             if not taken.jobs:
                 if taken.next_start is None:
+                    await asyncio.sleep(min(skipped * _PAUSE_PER_SKIPPED, _MAX_SEARCH_PAUSE))
                     return taken.group
                 await asyncio.sleep(_SEARCH_DELAY)
                 return_at += _SEARCH_DELAY
             elif self._loop.time() > return_at:
                 start = FRONT
+                skipped = 0
                 return_at = self._loop.time() + _FRONT_SECONDS
 
     async def _wait_for_place(self, places: _EffectPlaces) -> None:

@@ -81,10 +81,12 @@ class Taken(Claimed):
     Attributes:
         next_start: is set if the search has passed over jobs that the worker cannot take, and has
             then reached a limit. Further jobs can be due behind these positions.
+        skipped: the number of the jobs that this request has passed over.
         group: the secret for the stream of signals; see `due_jobs.py`.
     """
 
     next_start: QueueStarts | None = None
+    skipped: int = 0
     group: bytes = bytes(GROUP_BYTES)
 
 

@@ -295,6 +295,7 @@ class _JobTaker(Claimer):
                     accepts_suspect = accepts_suspect and not is_suspect(job)
             else:
                 start = start.at(job)
+                claimed.skipped += 1
             is_full = (
                 count == _READ_JOBS or read_bytes > _READ_BYTES or changed_bytes > _CHANGED_BYTES
             )
