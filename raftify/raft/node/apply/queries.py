@@ -83,6 +83,8 @@ class _ThreadQueries:
 
         def select() -> list[bytes]:
             del self._waiting[id(queries)]
+            if all(future.done() for future, _ in queries):
+                return []  # otherwise `apply` would wait for one switch of each earlier batch
             waiting = chain(queries, *self._waiting.values())
             selected.extend(islice((each for each in waiting if not each[0].done()), _MAX_QUERIES))
             return [data for _, data in selected]
@@ -92,7 +94,7 @@ class _ThreadQueries:
             running = await self._runner.query_some(select, results)
         finally:
             self._waiting.pop(id(queries), None)
-        if self._waiting:
+        if selected and self._waiting:
             _deliver_while(running, selected, results)
         try:
             await asyncio.shield(running)

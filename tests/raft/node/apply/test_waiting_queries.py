@@ -115,3 +115,10 @@ async def test_the_lock_is_exclusive_and_keeps_the_order(cancelled: tuple[int, .
         tasks[number].cancel()
     await hold(10)
     assert events == sorted(2 * [number for number in range(11) if number not in cancelled])
+
+
+async def test_an_answered_batch_needs_no_thread_switch(worker: ThreadWorker) -> None:
+    with patch.object(worker, "run", wraps=worker.run) as run:
+        _, tasks = await queue_behind_apply(Echo(), worker, [b"a"] * 100)
+        await asyncio.gather(*tasks)
+    assert run.call_count == 1
