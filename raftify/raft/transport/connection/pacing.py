@@ -23,6 +23,7 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from typing import Final
@@ -82,13 +83,15 @@ class Pacer:
 
     Args:
         wake: is called when `is_paused` becomes False.
+        max_pause: the longest time between two batches, in seconds.
     """
 
-    def __init__(self, wake: Callable[[], None]) -> None:
+    def __init__(self, wake: Callable[[], None], max_pause: float = math.inf) -> None:
         #: The owner must not write a batch now.
         self.is_paused = False
         self._wake = wake
         self._loop = asyncio.get_running_loop()
+        self._max_pause = max_pause
         self._sent = 0
         #: When each batch without a receipt was sent, oldest first.
         self._times: deque[float] = deque(maxlen=_MAX_TIMES)
@@ -141,5 +144,5 @@ class Pacer:
         pause = lateness / unread * (unread / _TARGET_BATCHES) ** 2
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_at(self._times[-1] + pause, self.resume)
+        self._timer = self._loop.call_at(self._times[-1] + min(pause, self._max_pause), self.resume)
         self.is_paused = True

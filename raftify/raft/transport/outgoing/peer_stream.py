@@ -295,7 +295,8 @@ class PeerStream:
         # a reference cycle that keeps the connection open.
         ending = self._loop.create_task(final_status(call), name=f"raftify-end-{self._peer_id}")
         ending.add_done_callback(lambda _: self._queue.filled.set())
-        pacer = Pacer(self._queue.filled.set)
+        # A pause also holds heartbeats. It must cause no election if only the receipts are late.
+        pacer = Pacer(self._queue.filled.set, max_pause=self._config.election_timeout / 2)
         reading = self._loop.create_task(
             _read_receipts(call, pacer), name=f"raftify-receipts-{self._peer_id}"
         )

@@ -94,6 +94,18 @@ async def test_no_pause_follows_a_full_batch(is_full: bool) -> None:
     assert pacer.is_paused is not is_full
 
 
+@virtual_time
+async def test_a_pause_ends_at_its_limit_without_a_receipt() -> None:
+    pacer = Pacer(lambda: None, max_pause=0.5)
+    pauses = 0
+    for _ in range(20):
+        pacer.on_batch(is_full=False)
+        pauses += pacer.is_paused
+        await asyncio.sleep(0.501)
+        assert not pacer.is_paused
+    assert pauses
+
+
 async def numbers() -> AsyncIterator[int]:
     """Yield `ITEMS` numbers so slowly that a sender without pauses writes each one alone."""
     for number in range(ITEMS):
