@@ -158,10 +158,10 @@ class AttackRunner:
         # checks the duration of the writes.
         async with asyncio.timeout(2 * _WRITE_TIMEOUT):
             while len(self.latencies) <= mark:
-                self._written.clear()
-                await self._written.wait()
                 if self._write_error is not None:
                     raise self._write_error
+                self._written.clear()
+                await self._written.wait()
 
     async def _wait_for_recovery(
         self, attacked: NodeProcess, before: list[dict[str, Any]]
