@@ -143,6 +143,7 @@ def test_a_name_that_can_be_the_address_is_refused(
     [
         "member block a:1 -- beta --cluster-id bank",
         "member remove a:1 -- --force 3",
+        "member can-stop a:1,b:1 -- b --wait 5",
         "jobs drop a:1 -- mail-17 --cluster-id=bank",
     ],
 )

@@ -92,7 +92,7 @@ def run(
         (node(1) | node(2), "c", ""),
         (node(1) | node(2), "3 gone --ignore-missing", ""),
         (HEALTHY, "typo", "not a member: typo"),
-        (HEALTHY, "-- b --wait 5", "Write the options before `--`"),
+        (HEALTHY, "-- --wait=5", "Write the options before `--`"),
         (HEALTHY, "b c", "2 voters are needed, and 1 would work"),
         (node(1) | node(2), "b", "c does not answer this machine"),
         ({}, "b", "no leader answers"),
