@@ -106,12 +106,18 @@ class LeaseValidity:
         seconds = self._end - asyncio.get_running_loop().time()
         return seconds - suspended if suspended > _MIN_SUSPEND else seconds
 
+    def ends_after(self, other: LeaseValidity) -> bool:
+        return self._end > other._end
+
 
 class Renewal:
     """A task that renews all leases of a connection that have one TTL. It ends with the last one.
 
     When any lease has less than 70 % of its TTL left, all are renewed. So thousands of leases need
     only a few log entries.
+
+    An attempt without a response can be lost, or only slow. So the next one begins after a third of
+    the TTL, and a late response to the earlier one still counts.
     """
 
     def __init__(self, connection: LeaseBackend[Any], ttl: float) -> None:
@@ -119,26 +125,34 @@ class Renewal:
         self._ttl = ttl
         #: The leases, each with its record in the cluster.
         self.leases: dict[Lease, LeaseRecord] = {}
+        #: The calls of `_renew` that may still run.
+        self._attempts: list[asyncio.Task[None]] = []
         self._task = connection.spawn(self._run())
         connection.renewals[ttl] = self
 
     def discard(self, lease: Lease) -> None:
         if self.leases.pop(lease, None) and not self.leases:
             del self._connection.renewals[self._ttl]
-            self._task.cancel()
+            for task in (self._task, *self._attempts):
+                task.cancel()
 
     async def _run(self) -> None:
         while self.leases:
             if min(lease._validity.remaining() for lease in self.leases) < self._ttl * 0.7:
                 for lease in [each for each in self.leases if not each._has_owner()]:
                     lease._abandon("its `with` block was interrupted or freed before its end")
-                items = [*self.leases.items()]
-                batches = (
-                    items[i : i + RENEWAL_BATCH] for i in range(0, len(items), RENEWAL_BATCH)
-                )
-                await asyncio.gather(*(self._renew(dict(batch)) for batch in batches))
+                if self.leases:
+                    await asyncio.wait(self._start_attempts(), timeout=self._ttl / 3)
             # Check often: a failed renewal must be repeated, and a new lease can be due earlier.
             await asyncio.sleep(self._ttl / 20)
+
+    def _start_attempts(self) -> list[asyncio.Task[None]]:
+        """Begin to renew all leases, and return one task for each batch."""
+        items = [*self.leases.items()]
+        batches = (items[i : i + RENEWAL_BATCH] for i in range(0, len(items), RENEWAL_BATCH))
+        started = [self._connection.spawn(self._renew(dict(batch))) for batch in batches]
+        self._attempts = [task for task in self._attempts if not task.done()] + started
+        return started
 
     async def _renew(self, leases: dict[Lease, LeaseRecord]) -> None:
         """Renew one batch. Extend the renewed leases, and end those that no longer exist.
@@ -148,17 +162,17 @@ class Renewal:
         """
         validity = LeaseValidity(self._ttl)
         try:
-            # A call that hangs must leave time for another attempt before the deadline.
-            renewed = {*await self._connection.renew([*leases.values()], self._ttl / 3)}
+            # The first attempt can use almost all the time until the deadline.
+            renewed = {*await self._connection.renew([*leases.values()], self._ttl * 0.6)}
         except NodeStopped:
             renewed = set()
         except RaftifyError:
             return
         for lease, record in leases.items():
-            if record in renewed:
-                lease._validity = validity
-            else:
+            if record not in renewed:
                 lease._end()
+            elif validity.ends_after(lease._validity):  # a later attempt can end first
+                lease._validity = validity
 
 
 class Lease:

@@ -5,9 +5,16 @@ from __future__ import annotations
 import asyncio
 import inspect
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, nullcontext, suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    nullcontext,
+    suppress,
+)
 from dataclasses import dataclass
+from itertools import chain, cycle, repeat
 from random import Random
 from typing import Any
 from unittest.mock import patch
@@ -19,6 +26,7 @@ from raftify.concurrency.leases.backend import LOGGER
 from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.operations import DeleteRange
 from raftify.coordination.store.state import Coordination
+from raftify.errors import DeadlineExceeded
 from raftify.testing.simulation import SimulatedCluster
 from tests.objects.locks.depot import Depot, client_of, use
 from tests.support.coordination import ServiceMembers, simulated_service
@@ -177,6 +185,49 @@ async def test_a_holder_sees_its_loss_before_the_next_one_begins(site: Site) -> 
                 assert first.lost.is_set()
                 assert second.token > first.token
                 assert 0.9 < site.world.now - start < 2
+
+
+def delay_renewals(lease: Lease, delays: Iterator[float]) -> AbstractContextManager[object]:
+    """In the block, the response to each renewal takes the next of `delays`, in seconds."""
+    renew = lease._connection.renew
+
+    async def delayed(records: list[Any], timeout: float) -> list[Any]:
+        delay = next(delays)
+        renewed = await renew(records, timeout)
+        await asyncio.sleep(min(delay, timeout))
+        if delay > timeout:
+            raise DeadlineExceeded("the response is too late")
+        return renewed
+
+    return patch.object(lease._connection, "renew", delayed)
+
+
+@both_kinds
+async def test_each_renewal_can_take_half_of_the_ttl(site: Site) -> None:
+    async with site.lock("a", ttl=2) as lease:
+        with delay_renewals(lease, repeat(1)):
+            await asyncio.sleep(10)
+        assert not lease.lost.is_set()
+    start = site.world.now
+    await site.close()
+    assert site.world.now == start  # no attempt has outlasted the lease
+
+
+@both_kinds
+async def test_a_renewal_that_hangs_leaves_time_for_another_one(site: Site) -> None:
+    async with site.lock("a", ttl=2) as lease:
+        with delay_renewals(lease, cycle([math.inf, 0.4])):
+            await asyncio.sleep(10)
+        assert not lease.lost.is_set()
+
+
+@both_kinds
+async def test_an_overtaken_renewal_does_not_shorten_the_lease(site: Site) -> None:
+    async with site.lock("a", ttl=2) as lease:
+        # The first two attempts begin after 0.6 s and 1.4 s. The second one ends first.
+        with delay_renewals(lease, chain([1, 0], repeat(math.inf))):
+            await asyncio.sleep(3.1)
+        assert not lease.lost.is_set()
 
 
 @both_kinds
