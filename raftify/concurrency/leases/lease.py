@@ -97,6 +97,8 @@ class LeaseValidity:
 
     def __init__(self, ttl: float) -> None:
         self.ttl = ttl
+        #: The error of the last attempt to extend this deadline, or "".
+        self.failure = ""
         self._end = asyncio.get_running_loop().time() + ttl * _DRIFT_FACTOR
         self._suspended = _suspended_seconds()
 
@@ -166,7 +168,10 @@ class Renewal:
             renewed = {*await self._connection.renew([*leases.values()], self._ttl * 0.6)}
         except NodeStopped:
             renewed = set()
-        except RaftifyError:
+        except RaftifyError as error:
+            for lease in leases:
+                if validity.ends_after(lease._validity):
+                    lease._validity.failure = str(error)
             return
         for lease, record in leases.items():
             if record not in renewed:
@@ -237,6 +242,11 @@ class Lease:
 
     def _is_valid(self) -> bool:
         return not self._lost.is_set() and self._validity.remaining() > 0
+
+    def _with_failure(self, message: str) -> str:
+        """Return a message about the loss, with the error that has prevented the renewal."""
+        failure = self._validity.failure
+        return f"{message}. A renewal has failed: {failure}" if failure else message
 
     def _end(self) -> None:
         """Report the lease as lost, and stop its renewal and its tasks. This sends no request."""

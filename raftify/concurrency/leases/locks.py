@@ -92,9 +92,11 @@ class FairLock(LeaseManager[L]):
             attempt = await lease._released(lease._spare_seconds)
             if not attempt.done() or attempt.cancelled() or attempt.exception() or attempt.result():
                 return
-        LOGGER.warning("lost the lease of %s", lease._what)
+        LOGGER.warning("lost the lease of %s", lease._with_failure(lease._what))
         if not has_failed:
-            raise LeaseLost(
+            message = (
                 f"the lease of {lease._what} ended before the block, so another client may have "
-                "held the lock at the same time"
+                "held the lock at the same time: check the result of the block. If this process or "
+                "the cluster was slow, use a larger `ttl`"
             )
+            raise LeaseLost(lease._with_failure(message))

@@ -93,10 +93,11 @@ class _Taking(LeaseManager[Job[V]]):
                 f"the acknowledgement of {lease._what} has failed, and is repeated while the "
                 f"connection is open. The item returns if its lease ends first: {error}"
             ) from error
-        raise LeaseLost(
+        message = (
             f"the lease of {lease._what} ended before the acknowledgement, so this attempt "
             "counts as failed: check `time_limit`, or use a larger `ttl`"
         )
+        raise LeaseLost(lease._with_failure(message))
 
 
 class Queue(Generic[V]):

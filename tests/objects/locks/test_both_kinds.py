@@ -231,6 +231,20 @@ async def test_an_overtaken_renewal_does_not_shorten_the_lease(site: Site) -> No
 
 
 @both_kinds
+async def test_a_loss_names_the_error_of_the_renewal_unless_a_later_one_worked(site: Site) -> None:
+    async def lose(delays: Iterator[float]) -> None:
+        async with site.lock("a", ttl=2) as lease:
+            with delay_renewals(lease, delays):
+                await asyncio.sleep(2.2)
+                await site.delete_all()
+
+    with pytest.raises(LeaseLost, match="A renewal has failed: the response is too late"):
+        await lose(repeat(math.inf))
+    with pytest.raises(LeaseLost, match=r"check the result .* use a larger `ttl`$"):
+        await lose(cycle([math.inf, 0]))
+
+
+@both_kinds
 async def test_a_deletion_ends_the_holder_and_moves_the_waiter(site: Site) -> None:
     with pytest.raises(LeaseLost):  # noqa: PT012 - the end of the block raises it
         async with site.lock("a") as lease:
