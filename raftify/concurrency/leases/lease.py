@@ -118,8 +118,8 @@ class Renewal:
     When any lease has less than 70 % of its TTL left, all are renewed. So thousands of leases need
     only a few log entries.
 
-    An attempt without a response can be lost, or only slow. So the next one begins after a third of
-    the TTL, and a late response to the earlier one still counts.
+    An attempt without a response can be lost, or only slow. So the next one begins after about a
+    third of the TTL, and a late response to the earlier one still counts.
     """
 
     def __init__(self, connection: LeaseBackend[Any], ttl: float) -> None:
@@ -127,7 +127,7 @@ class Renewal:
         self._ttl = ttl
         #: The leases, each with its record in the cluster.
         self.leases: dict[Lease, LeaseRecord] = {}
-        #: The calls of `_renew` that may still run.
+        #: The calls of `_attempt` that may still run.
         self._attempts: list[asyncio.Task[None]] = []
         self._task = connection.spawn(self._run())
         connection.renewals[ttl] = self
@@ -143,18 +143,20 @@ class Renewal:
             if min(lease._validity.remaining() for lease in self.leases) < self._ttl * 0.7:
                 for lease in [each for each in self.leases if not each._has_owner()]:
                     lease._abandon("its `with` block was interrupted or freed before its end")
-                if self.leases:
-                    await asyncio.wait(self._start_attempts(), timeout=self._ttl / 3)
+                self._attempts = [task for task in self._attempts if not task.done()]
+                self._attempts.append(self._connection.spawn(self._attempt()))
+                # The end of an earlier attempt also ends this wait. After its timeout, the client
+                # stops using a silent leader, so the next attempt can reach another one.
+                await asyncio.wait(
+                    self._attempts, timeout=self._ttl / 3, return_when=asyncio.FIRST_COMPLETED
+                )
             # Check often: a failed renewal must be repeated, and a new lease can be due earlier.
             await asyncio.sleep(self._ttl / 20)
 
-    def _start_attempts(self) -> list[asyncio.Task[None]]:
-        """Begin to renew all leases, and return one task for each batch."""
+    async def _attempt(self) -> None:
         items = [*self.leases.items()]
         batches = (items[i : i + RENEWAL_BATCH] for i in range(0, len(items), RENEWAL_BATCH))
-        started = [self._connection.spawn(self._renew(dict(batch))) for batch in batches]
-        self._attempts = [task for task in self._attempts if not task.done()] + started
-        return started
+        await asyncio.gather(*(self._renew(dict(batch)) for batch in batches))
 
     async def _renew(self, leases: dict[Lease, LeaseRecord]) -> None:
         """Renew one batch. Extend the renewed leases, and end those that no longer exist.

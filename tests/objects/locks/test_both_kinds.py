@@ -27,7 +27,7 @@ from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.operations import DeleteRange
 from raftify.coordination.store.state import Coordination
 from raftify.errors import DeadlineExceeded
-from raftify.testing.simulation import SimulatedCluster
+from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from tests.objects.locks.depot import Depot, client_of, use
 from tests.support.coordination import ServiceMembers, simulated_service
 from tests.support.states import Members, replicated
@@ -218,6 +218,23 @@ async def test_a_renewal_that_hangs_leaves_time_for_another_one(site: Site) -> N
     async with site.lock("a", ttl=2) as lease:
         with delay_renewals(lease, cycle([math.inf, 0.4])):
             await asyncio.sleep(10)
+        assert not lease.lost.is_set()
+
+
+@both_kinds
+async def test_a_timeout_starts_a_renewal_although_another_one_hangs(site: Site) -> None:
+    async with site.lock("a", ttl=2) as lease:
+        with delay_renewals(lease, chain([math.inf, math.inf], repeat(0))):
+            await asyncio.sleep(3)
+        assert not lease.lost.is_set()
+
+
+@both_kinds
+async def test_a_lease_survives_a_leader_whose_responses_take_40_percent(site: Site) -> None:
+    async with site.lock("a", ttl=2) as lease:
+        await asyncio.sleep(1)  # the first renewal can register a session
+        site.world.network.set_link("n1", "client1", LinkConditions(delay=0.8))
+        await asyncio.sleep(10)
         assert not lease.lost.is_set()
 
 
