@@ -79,7 +79,9 @@ class FairLock(LeaseManager[L]):
             if lease._is_valid():
                 return lease
             lease._release("unused")
-            LOGGER.warning("lost its place among the waiters for %s", lease._with_failure(lease._what))
+            LOGGER.warning(
+                "lost its place among the waiters for %s", lease._with_failure(lease._what)
+            )
             # The delay grows, because an overloaded cluster can be the reason for the loss.
             losses = losses or Backoff(lease._connection.random)
             await limit.sleep(losses.next_delay(self._ttl))
