@@ -393,6 +393,17 @@ async def test_the_first_stops_of_workers_use_no_attempt(cluster: Cluster, probe
 
 
 @connected
+async def test_a_lost_job_names_the_error_of_its_renewal(cluster: Cluster, probe: Probe) -> None:
+    queue = cluster.queue("q", int)
+    await queue.put(1)
+    with (
+        patch.object(cluster._connection, "renew", side_effect=Overloaded("too many requests")),
+        pytest.raises(LeaseLost, match="A renewal has failed: too many requests"),
+    ):
+        await use(queue.take(ttl=1), 3)
+
+
+@connected
 async def test_reads_replace_refused_watches(cluster: Cluster, probe: Probe) -> None:
     queue, leaders = cluster.queue("q", int), cluster.election("a").watch()
     with patch.object(LocalWatch, "next", side_effect=Overloaded("too many watches")):

@@ -26,7 +26,7 @@ from raftify.concurrency.leases.backend import LOGGER
 from raftify.coordination.store.callers import StoreCaller
 from raftify.coordination.store.operations import DeleteRange
 from raftify.coordination.store.state import Coordination
-from raftify.errors import DeadlineExceeded
+from raftify.errors import DeadlineExceeded, Overloaded
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from tests.objects.locks.depot import Depot, client_of, use
 from tests.support.coordination import ServiceMembers, simulated_service
@@ -259,6 +259,30 @@ async def test_a_loss_names_the_error_of_the_renewal_unless_a_later_one_worked(s
         await lose(repeat(math.inf))
     with pytest.raises(LeaseLost, match=r"check the result .* use a larger `ttl`$"):
         await lose(cycle([math.inf, 0]))
+
+
+@both_kinds
+async def test_a_waiter_logs_why_it_has_lost_its_place(site: Site) -> None:
+    async with site.lock("b", ttl=60) as lease, site.other_lock("a"):
+        with (
+            delay_renewals(lease, repeat(math.inf)),
+            patch.object(LOGGER, "warning") as warning,
+            pytest.raises(WaitTimeout),
+        ):
+            await use(site.lock("a", ttl=2, wait=3))
+    message, cause = warning.call_args.args
+    assert "lost its place" in message
+    assert cause.endswith("A renewal has failed: the response is too late")
+
+
+@both_kinds
+async def test_a_lease_survives_a_short_overload_with_few_attempts(site: Site) -> None:
+    async with site.lock("a", ttl=2) as lease:
+        with patch.object(lease._connection, "renew", side_effect=Overloaded("full")) as renew:
+            await asyncio.sleep(1.55)
+        assert renew.call_count == 10  # one in each twentieth of the TTL, from 0.6 s on
+        await asyncio.sleep(3)
+        assert not lease.lost.is_set()
 
 
 @both_kinds
