@@ -139,19 +139,24 @@ class Renewal:
                 task.cancel()
 
     async def _run(self) -> None:
+        # Check often: a failed renewal must be repeated, and a new lease can be due earlier.
+        interval = self._ttl / 20
         while self.leases:
-            if min(lease._validity.remaining() for lease in self.leases) < self._ttl * 0.7:
-                for lease in [each for each in self.leases if not each._has_owner()]:
-                    lease._abandon("its `with` block was interrupted or freed before its end")
-                self._attempts = [task for task in self._attempts if not task.done()]
-                self._attempts.append(self._connection.spawn(self._attempt()))
-                # The end of an earlier attempt also ends this wait. After its timeout, the client
-                # stops using a silent leader, so the next attempt can reach another one.
-                await asyncio.wait(
-                    self._attempts, timeout=self._ttl / 3, return_when=asyncio.FIRST_COMPLETED
-                )
-            # Check often: a failed renewal must be repeated, and a new lease can be due earlier.
-            await asyncio.sleep(self._ttl / 20)
+            if min(lease._validity.remaining() for lease in self.leases) >= self._ttl * 0.7:
+                await asyncio.sleep(interval)
+                continue
+            for lease in [each for each in self.leases if not each._has_owner()]:
+                lease._abandon("its `with` block was interrupted or freed before its end")
+            self._attempts = [task for task in self._attempts if not task.done()]
+            self._attempts.append(self._connection.spawn(self._attempt()))
+            # The pause between two attempts comes first, because little time is left after a
+            # timeout.
+            await asyncio.sleep(interval)
+            # The end of an earlier attempt also ends this wait. After its timeout, the client
+            # stops using a silent leader, so the next attempt can reach another one.
+            await asyncio.wait(
+                self._attempts, timeout=self._ttl / 3, return_when=asyncio.FIRST_COMPLETED
+            )
 
     async def _attempt(self) -> None:
         items = [*self.leases.items()]

@@ -223,10 +223,11 @@ async def test_a_renewal_that_hangs_leaves_time_for_another_one(site: Site) -> N
 
 @both_kinds
 async def test_a_timeout_starts_a_renewal_although_another_one_hangs(site: Site) -> None:
-    async with site.lock("a", ttl=2) as lease:
-        with delay_renewals(lease, chain([math.inf, math.inf], repeat(0))):
-            await asyncio.sleep(3)
-        assert not lease.lost.is_set()
+    for delay in (0, 0.03, 0.05, 0.07, 0.09):
+        async with site.lock("a", ttl=2) as lease:
+            with delay_renewals(lease, chain([delay, delay, math.inf, math.inf], repeat(delay))):
+                await asyncio.sleep(5)
+            assert not lease.lost.is_set(), delay
 
 
 @both_kinds
