@@ -2,7 +2,7 @@
 
 Usage: python -m scripts.generate.release_data
 
-The archive has these files for each layer. An existing archive is never replaced.
+The archive has these files for each program. An existing archive is never replaced.
 
     crashed/       a copy of the running node's directory: a snapshot, and entries in the tail file
     stopped/       the directory after a clean stop
@@ -31,7 +31,7 @@ import time_machine
 
 from raftify import Client, Cluster, Node, Raft, RaftServiceClient, connect, create_client
 from raftify.version import VERSION
-from tests.compatibility.programs import LAYERS, MTIME_NS, RELEASES, WRITTEN, Shop, open_node
+from tests.compatibility.programs import MTIME_NS, PROGRAMS, RELEASES, WRITTEN, Shop, open_node
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 
@@ -84,24 +84,24 @@ async def fill_coordination(cluster: Cluster, address: str, call: Path) -> None:
             await client.queue("mail", str).put("eve")
 
 
-async def write_layer(layer: str, directory: Path, cli: CliProcess) -> None:
+async def write_program(program: str, directory: Path, cli: CliProcess) -> None:
     address, stopped = free_address(), directory / "stopped"
-    async with open_node(layer, address, stopped) as node, AsyncExitStack() as stack:
+    async with open_node(program, address, stopped) as node, AsyncExitStack() as stack:
         raft = node if isinstance(node, Raft) else node.raft
         await raft.ready(timeout=60)
-        if layer == "coordination":
+        if program == "coordination":
             await stack.enter_async_context(node.lock("report", ttl=3600))
-        await globals()[f"fill_{layer}"](node, address, directory / "call.json")
+        await globals()[f"fill_{program}"](node, address, directory / "call.json")
         shutil.copytree(stopped, directory / "crashed")  # the files that SIGKILL would leave
         await cli.run_json("backup", address, directory / "backup")
         async with create_client(address) as client:
             (directory / "report.json").write_text(json.dumps((await client.inspect()).as_dict()))
 
 
-async def write_layers(directory: Path) -> None:
+async def write_programs(directory: Path) -> None:
     async with CliProcess() as cli:
-        for layer in LAYERS:
-            await write_layer(layer, directory / layer, cli)
+        for program in PROGRAMS:
+            await write_program(program, directory / program, cli)
 
 
 def pack(directory: Path) -> bytes:
@@ -123,7 +123,7 @@ def main() -> None:
         sys.exit(f"{archive} exists. Users can have such data, so it must stay as it is")
     host = patch("socket.gethostname", return_value="host")  # a lock stores it
     with TemporaryDirectory() as temporary, time_machine.travel(WRITTEN), host:
-        asyncio.run(write_layers(Path(temporary)))
+        asyncio.run(write_programs(Path(temporary)))
         RELEASES.mkdir(exist_ok=True)
         archive.write_bytes(pack(Path(temporary)))
 

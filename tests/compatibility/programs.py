@@ -1,4 +1,4 @@
-"""The programs whose data is in `releases/`, one for each layer, and a reader of these archives.
+"""The programs whose data is in `releases/`, and a reader of these archives.
 
 The archives never change. So change a class here only as a user could change it.
 """
@@ -29,7 +29,7 @@ from raftify import (
 )
 
 RELEASES = Path(__file__).with_name("releases")
-LAYERS = ("machine", "objects", "coordination")
+PROGRAMS = ("machine", "objects", "coordination")
 #: The wall clock while an archive is written.
 WRITTEN = datetime(2026, 1, 1, tzinfo=UTC)
 #: The header with the exact time of a file. The records of a clean stop are used only with it.
@@ -86,7 +86,7 @@ class Shop(State):
         return dict(self.orders)
 
 
-def open_node(layer: str, address: str, data_dir: Path) -> AbstractAsyncContextManager[Any]:
+def open_node(program: str, address: str, data_dir: Path) -> AbstractAsyncContextManager[Any]:
     """Return a `Raft`, a `Node` or a `Cluster`. It is the only member of its cluster."""
     options: dict[str, Any] = {
         "address": address,
@@ -95,17 +95,17 @@ def open_node(layer: str, address: str, data_dir: Path) -> AbstractAsyncContextM
         "name": "one",
         "config": SHORT_TICKS,
     }
-    if layer == "machine":
+    if program == "machine":
         return Raft.open(Words(), **options)
-    return Node(Shop, **options) if layer == "objects" else serve(**options)
+    return Node(Shop, **options) if program == "objects" else serve(**options)
 
 
-def unpack(archive: Path, layer: str, directory: Path) -> None:
-    """Write the files of one layer to `directory`."""
+def unpack(archive: Path, program: str, directory: Path) -> None:
+    """Write the files of one program to `directory`."""
     with tarfile.open(archive) as tar:
         for member in tar:
-            if member.name.startswith(f"{layer}/") and (file := tar.extractfile(member)):
-                path = directory / member.name.removeprefix(f"{layer}/")
+            if member.name.startswith(f"{program}/") and (file := tar.extractfile(member)):
+                path = directory / member.name.removeprefix(f"{program}/")
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(file.read())
                 os.utime(path, ns=(0, int(member.pax_headers[MTIME_NS])))
