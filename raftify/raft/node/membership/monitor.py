@@ -188,9 +188,13 @@ class MembershipMonitor:
             if state.leader_id or old.address != peer.address:
                 self._logger.warning("could not update own address to %s: %s", state.address, error)
         else:
-            if (old.address, old.name) != (peer.address, peer.name):
+            if old.address != peer.address:
                 self._logger.info(
-                    "node %d moved from %s to %s",
+                    "node %d moved from %s to %s", state.node_id, old.address, peer.address
+                )
+            if old.name != peer.name:
+                self._logger.info(
+                    "node %d changed its name from %s to %s",
                     state.node_id,
                     old.machine_name,
                     peer.machine_name,
