@@ -31,7 +31,15 @@ import time_machine
 
 from raftify import Client, Cluster, Node, Raft, RaftServiceClient, connect, create_client
 from raftify.version import VERSION
-from tests.compatibility.programs import MTIME_NS, PROGRAMS, RELEASES, WRITTEN, Shop, open_node
+from tests.compatibility.programs import (
+    MTIME_NS,
+    PROGRAMS,
+    RELEASES,
+    WRITTEN,
+    Depot,
+    Shop,
+    open_node,
+)
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 
@@ -73,6 +81,23 @@ async def fill_objects(node: Node[Shop], address: str, call: Path) -> None:
             await client.call(Shop.order, "eve", Decimal("3.50"))
 
 
+async def fill_jobs(node: Node[Depot], address: str, call: Path) -> None:
+    """Leave two dead letters, a `for_each` after its first record, waiting effects and a pause."""
+    await node.call(Depot.store, "ann", 3)
+    await node.call(Depot.store, "bob", 2)
+    await node.call(Depot.inspect_all)
+    async with asyncio.timeout(60), CliProcess() as cli:
+        failed: list[str] = []
+        while len(failed) < 3:  # two mails, and the inspection of "bob"
+            _, output, _ = await cli.run("jobs", "list", address, "--json")
+            failed = [line for line in output.splitlines() if json.loads(line)["error"]]
+        await cli.run_json("jobs", "pause", address)
+    await node.raft.make_snapshot()
+    with last_call_saved("request", call):
+        async with Client(Depot, cluster=[address]) as client:
+            await client.call(Depot.store, "eve", 1)
+
+
 async def fill_coordination(cluster: Cluster, address: str, call: Path) -> None:
     await cluster.map("prices", int).set("ann", 1, ttl=3600)
     await cluster.queue("mail", str).put("ann")
@@ -89,7 +114,7 @@ async def write_program(program: str, directory: Path, cli: CliProcess) -> None:
     async with open_node(program, address, stopped) as node, AsyncExitStack() as stack:
         raft = node if isinstance(node, Raft) else node.raft
         await raft.ready(timeout=60)
-        if program == "coordination":
+        if program in ("jobs", "coordination"):
             await stack.enter_async_context(node.lock("report", ttl=3600))
         await globals()[f"fill_{program}"](node, address, directory / "call.json")
         shutil.copytree(stopped, directory / "crashed")  # the files that SIGKILL would leave

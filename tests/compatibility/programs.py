@@ -18,18 +18,22 @@ from typing import Any
 from raftify import (
     AbstractStateMachine,
     Config,
+    Index,
+    Locks,
     Node,
     Raft,
     State,
     Table,
     command,
     context,
+    effect,
+    index,
     query,
     serve,
 )
 
 RELEASES = Path(__file__).with_name("releases")
-PROGRAMS = ("machine", "objects", "coordination")
+PROGRAMS = ("machine", "objects", "jobs", "coordination")
 #: The wall clock while an archive is written.
 WRITTEN = datetime(2026, 1, 1, tzinfo=UTC)
 #: The header with the exact time of a file. The records of a clean stop are used only with it.
@@ -86,6 +90,56 @@ class Shop(State):
         return dict(self.orders)
 
 
+def fail_while_the_archive_is_written() -> None:
+    if datetime.now(UTC) < WRITTEN + timedelta(hours=1):
+        raise RuntimeError("this job stays unfinished on purpose")
+
+
+@effect(attempts=1)
+def send_mail(name: str) -> str:
+    fail_while_the_archive_is_written()
+    return "mail to " + name
+
+
+@effect(workers=True)
+def print_label(name: str) -> str:
+    return "label for " + name
+
+
+@dataclass
+class Parcel:
+    shelf: int
+    inspections: int = 0
+
+
+class Depot(Locks):
+    """Has what `Shop` lacks: an index, locks, effects, jobs of workers, and a `for_each`."""
+
+    parcels: Table[str, Parcel]
+    by_shelf: Index[int, str, Parcel] = index("parcels", lambda parcel: parcel.shelf, unique=True)
+    finished: Table[str, int]
+
+    @command
+    def store(self, name: str, shelf: int) -> None:
+        self.parcels[name] = Parcel(shelf)
+        context().schedule(None, send_mail, name).then(Depot.finish)
+        context().schedule(None, print_label, name).then(Depot.finish)
+
+    @command
+    def inspect_all(self) -> None:
+        context().for_each(self.parcels, Depot.inspect).then(Depot.finish, "inspection")
+
+    @command(internal=True)
+    def inspect(self, name: str) -> None:
+        if name == "bob":
+            fail_while_the_archive_is_written()
+        self.parcels[name].inspections += 1
+
+    @command(internal=True)
+    def finish(self, work: str) -> None:
+        self.finished[work] = self.finished.get(work, 0) + 1
+
+
 def open_node(program: str, address: str, data_dir: Path) -> AbstractAsyncContextManager[Any]:
     """Return a `Raft`, a `Node` or a `Cluster`. It is the only member of its cluster."""
     options: dict[str, Any] = {
@@ -97,7 +151,9 @@ def open_node(program: str, address: str, data_dir: Path) -> AbstractAsyncContex
     }
     if program == "machine":
         return Raft.open(Words(), **options)
-    return Node(Shop, **options) if program == "objects" else serve(**options)
+    if program == "coordination":
+        return serve(**options)
+    return Node(Shop if program == "objects" else Depot, **options)
 
 
 def unpack(archive: Path, program: str, directory: Path) -> None:
