@@ -30,7 +30,7 @@ EXPECTED_SKIPS = (
 
 @dataclass(frozen=True)
 class Part:
-    """A command that runs for at most 40 minutes on two slow cores.
+    """A command that runs for up to about 40 minutes on two idle cores.
 
     Args:
         name: `GROUP` or `GROUP/NAME`. The page "Guarantees" refers to groups.
