@@ -89,7 +89,8 @@ async def fill_jobs(node: Node[Depot], address: str, call: Path) -> None:
     async with asyncio.timeout(60), CliProcess() as cli:
         failed: list[str] = []
         while len(failed) < 3:  # two mails, and the inspection of "bob"
-            _, output, _ = await cli.run("jobs", "list", address, "--json")
+            code, output, error = await cli.run("jobs", "list", address, "--json")
+            assert code == 0, error
             failed = [line for line in output.splitlines() if json.loads(line)["error"]]
         await cli.run_json("jobs", "pause", address)
     await node.raft.make_snapshot()

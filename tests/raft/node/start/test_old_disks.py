@@ -305,7 +305,7 @@ async def test_a_node_recovered_at_a_new_address_waits_until_the_old_members_sto
 
 
 @with_machines(logger=logging.getLogger("tests.start"))
-async def test_a_disk_with_a_new_address_and_name_logs_both_changes(
+async def test_a_disk_with_a_new_address_or_name_logs_what_has_changed(
     cluster: SimulatedCluster[Journal], caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "tests.start")
@@ -314,11 +314,18 @@ async def test_a_disk_with_a_new_address_and_name_logs_both_changes(
     await start(a, b, c)
     a.crash()
     a.address = "n1:7001"
-    set_known([a], machines, name="rome")
+    set_known([a], machines, name="oslo")
     await start(a)
     await cluster.until(lambda: "moved from" in caplog.text)
     assert f"node {a.id} moved from n1:7000 to n1:7001" in caplog.text
-    assert f"node {a.id} changed its name from oslo to rome" in caplog.text
+    assert "changed its name" not in caplog.text
+
+    a.crash()
+    caplog.clear()
+    set_known([a], machines, name="rome")
+    await start(a)
+    await cluster.until(lambda: "changed its name from oslo to rome" in caplog.text)
+    assert "moved from" not in caplog.text
 
 
 @with_machines(logger=logging.getLogger("tests.start"))
