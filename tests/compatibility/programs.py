@@ -96,13 +96,13 @@ def fail_while_the_archive_is_written() -> None:
 
 
 @effect(attempts=1)
-def send_mail(name: str) -> str:
+def announce_parcel(name: str) -> str:
     fail_while_the_archive_is_written()
     return "mail to " + name
 
 
 @effect(workers=True)
-def print_label(name: str) -> str:
+def label_parcel(name: str) -> str:
     return "label for " + name
 
 
@@ -122,8 +122,8 @@ class Depot(Locks):
     @command
     def store(self, name: str, shelf: int) -> None:
         self.parcels[name] = Parcel(shelf)
-        context().schedule(None, send_mail, name).then(Depot.finish)
-        context().schedule(None, print_label, name).then(Depot.finish)
+        context().schedule(None, announce_parcel, name).then(Depot.finish)
+        context().schedule(None, label_parcel, name).then(Depot.finish)
 
     @command
     def inspect_all(self) -> None:
