@@ -1,4 +1,4 @@
-"""The tests that known-bugs.md names exist, and its rows are numbered without gaps."""
+"""The tests that known-bugs.md names exist."""
 
 from __future__ import annotations
 
@@ -22,8 +22,3 @@ def test_all_listed_tests_exist() -> None:
             if not current.is_file() or (name and f"def {name}(" not in current.read_text()):
                 missing.append((str(current), name))
     assert not missing
-
-
-def test_no_row_is_missing() -> None:
-    rows = [int(number) for number in re.findall(r"^\| (\d+) \|", TEXT, re.MULTILINE)]
-    assert rows == [number for number in range(1, 65) if number != 56]

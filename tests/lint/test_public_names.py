@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import ast
 import inspect
 import re
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
+from pkgutil import resolve_name
+
+import pytest
 
 from tests.lint.public_names import PROVISIONAL, PUBLIC, STABLE
+from tests.support.syntax import nodes_of
 
 ROOT = Path(__file__).resolve().parents[2]
 FROM_IMPORT = re.compile(r"\bfrom (raftify[\w.]*) import (\([^)]*\)|[\w, ]+)")
@@ -89,3 +94,21 @@ def test_private_imports_are_found() -> None:
         "raftify.raft.peers.Peer",
         "raftify.raft.node",
     }
+
+
+@pytest.mark.parametrize("folder", ["coordination", "objects"])
+def test_the_upper_layers_use_only_public_names_of_the_raft_layer(folder: str) -> None:
+    """They import each name from its own module, because the package `raftify` is above them."""
+    public = [
+        getattr(import_module(module), name) for module, names in PUBLIC.items() for name in names
+    ]
+    used: set[str] = set()
+    for path in (ROOT / "raftify" / folder).rglob("*.py"):
+        for node in nodes_of(path):
+            if isinstance(node, ast.Import):
+                used.update(alias.name for alias in node.names)
+            elif isinstance(node, ast.ImportFrom) and "_pb2" not in path.name:
+                used.update(f"{node.module}.{alias.name}" for alias in node.names)
+    lower = {name for name in used if name.startswith(("raftify.raft.", "raftify.core."))}
+    assert lower
+    assert {name for name in lower if resolve_name(name) not in public} == set()

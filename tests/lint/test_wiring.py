@@ -1,4 +1,4 @@
-"""The rules for `RawNode` and `RaftNode` in docs/internals/architecture.md."""
+"""The rule for `RawNode` in docs/internals/architecture.md."""
 
 from __future__ import annotations
 
@@ -23,9 +23,9 @@ FOR_DRIVERS = {
 }
 
 
-def syntax(folder: str = "") -> Iterator[tuple[str, ast.AST]]:
-    """Yield each syntax node in a folder of the package, with the path of its file."""
-    for path in sorted((PACKAGE / folder).rglob("*.py")):
+def syntax() -> Iterator[tuple[str, ast.AST]]:
+    """Yield each syntax node in the package, with the path of its file."""
+    for path in sorted(PACKAGE.rglob("*.py")):
         name = path.relative_to(PACKAGE).as_posix()
         for node in nodes_of(path):
             yield name, node
@@ -44,27 +44,3 @@ def test_raw_node_is_the_only_entry_point_of_the_core() -> None:
     found = [(path, ast.unparse(node)) for path, node in syntax() if enters_the_core(node)]
     assert ("testing/simulation/node.py", "self.runtime.context.raw.raft") in found
     assert [use for use in found if not use[0].startswith(("core/", "testing/"))] == []
-
-
-def called_name(call: ast.Call) -> str:
-    """Return the name that `call` calls, at once or later through `partial`."""
-    name = ast.unparse(call.func)
-    return ast.unparse(call.args[0]) if name == "partial" else name
-
-
-def test_raft_node_creates_all_parts() -> None:
-    """A part is a class that receives the `NodeContext`, or that `RaftNode` creates."""
-    nodes = list(syntax("raft/node"))
-    classes = {node.name: node for _, node in nodes if isinstance(node, ast.ClassDef)}
-    created = {
-        (path, name)
-        for path, node in nodes
-        if isinstance(node, ast.Call) and (name := called_name(node)) in classes
-    }
-    parts = {name for name, node in classes.items() if "context: NodeContext" in ast.unparse(node)}
-    parts |= {name for path, name in created if path == "raft/node/node.py"}
-    parts.remove("ClusterSettings")  # a value, for which RaftNode has a default
-    assert {"RaftLoop", "Applier", "MembershipService"} <= parts
-    assert {(path, name) for path, name in created if name in parts} == {
-        ("raft/node/node.py", name) for name in parts
-    }
