@@ -3,14 +3,13 @@
     python -m scripts.mutation.hunt RUN SEED ...
     python -m scripts.mutation.hunt test ID
 
-RUN is a key of `table.RUNS`. Prints one line of JSON for each seed: null if it has passed, and
+RUN is a kind of fault run. Prints one line of JSON for each seed: null if it has passed, and
 otherwise a description of the failure, which is the last line. ID selects a test of pytest. All
 its cases together get one such line.
 """
 
 from __future__ import annotations
 
-import importlib
 import json
 import os
 import re
@@ -27,7 +26,7 @@ import pytest
 
 from raftify.errors import RaftifyError
 from raftify.testing.history import Inconclusive
-from scripts.mutation.table import RUNS
+from tests.robustness.simulation.kinds import load_run
 
 #: A seed that needs more seconds of processor time has failed. Most need less than ten.
 _SEED_SECONDS = 120
@@ -39,7 +38,7 @@ _NO_CHECKS = ("raftify.", "tests.support.plugins.")
 
 def main(run: str, seeds: Iterable[int]) -> None:
     """Execute the fault runs and print their results."""
-    run_seed = importlib.import_module(RUNS[run]).run_seed
+    run_seed = load_run(run)
     signal.signal(signal.SIGVTALRM, _on_timeout)
     for seed in seeds:
         signal.setitimer(signal.ITIMER_VIRTUAL, _SEED_SECONDS)
@@ -61,10 +60,20 @@ def _on_timeout(_signal: int, _frame: FrameType | None) -> None:
 
 
 def run_test(test: str) -> None:
-    """Run the cases of a test until one fails, and print the result."""
+    """Run the cases of a test until one fails, and print the result.
+
+    The cases with the marker `release` do not run, because CI must find each fault.
+    """
     plugin = _FirstFailure()
     with tempfile.TemporaryDirectory() as folder, redirect_stdout(sys.stderr):
-        options = ["-qx", "--tb=no", "-pno:cacheprovider", f"--basetemp={folder}"]
+        options = [
+            "-qx",
+            "-m",
+            "not release",
+            "--tb=no",
+            "-pno:cacheprovider",
+            f"--basetemp={folder}",
+        ]
         status = pytest.main([*options, test], [plugin])
     if status != pytest.ExitCode.OK and plugin.failure is None:
         sys.exit(f"pytest cannot run {test}")

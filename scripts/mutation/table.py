@@ -2,11 +2,12 @@
 
 Each `faults/*.toml` is a part, and has a list `fault`. An item has a `name`, an `origin` (a section
 of the paper or thesis, a rule of raftify, or an issue of a system that had this bug), the `run`
-that must find it, a `file`, and the texts `old` and `new`. An optional list `also` has more edits.
+and the `seed` that find it, a `file`, and the texts `old` and `new`. An optional list `also` has
+more edits. CI runs each of these seeds. A new fault begins with `seed = 1`.
 
-A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin` and `run`,
-it has the first words of its `promise`, and a list of `tests` that the page names for this promise.
-Each of them must find it.
+A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin`, `run` and
+`seed`, it has the first words of its `promise`, and a list of `tests` that the page names for this
+promise. Each of them must find it.
 """
 
 from __future__ import annotations
@@ -21,16 +22,6 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
 _FAULTS = ROOT / "scripts/mutation/faults"
-#: The kinds of fault runs, as in `make sim KIND=...`. Each module has a function `run_seed`.
-RUNS = {
-    "full": "tests.robustness.simulation.__main__",
-    "focused": "tests.robustness.simulation.focused.run",
-    "core": "tests.robustness.simulation.core.core_run",
-    "start": "tests.raft.node.start.lifecycle_run",
-    "objects": "tests.robustness.simulation.objects.cluster_run",
-    "releases": "tests.robustness.simulation.objects.release_run",
-    "coordination": "tests.coordination.fault_run",
-}
 
 
 class InvalidFault(Exception):
@@ -72,7 +63,8 @@ class Fault:
     Args:
         origin: the source of the rule that it breaks, or the first words of the promise.
         part: the name of its table.
-        run: the key in `RUNS` of the runs that must find it. Empty if it has `tests`.
+        run: the kind of fault run that must find it, as in `make sim`. Empty if it has `tests`.
+        seed: the seed of that run which has found it.
         edits: applied together, in this order.
         tests: the names of the test functions that must find it.
     """
@@ -81,6 +73,7 @@ class Fault:
     origin: str
     part: str
     run: str
+    seed: int
     edits: tuple[Edit, ...]
     tests: tuple[str, ...] = ()
 
@@ -142,10 +135,31 @@ def load(names: Sequence[str] | None = None) -> list[Fault]:
                 Edit(Path("raftify", each["file"]), each["old"], each["new"])
                 for each in (one, *one.get("also", ()))
             ]
-            origin = one["promise" if "tests" in one else "origin"]
-            tests = tuple(one.get("tests", ()))
-            faults.append(Fault(one["name"], origin, part, one.get("run", ""), tuple(edits), tests))
+            fault = Fault(
+                name=one["name"],
+                origin=one["promise" if "tests" in one else "origin"],
+                part=part,
+                run=one.get("run", ""),
+                seed=one["seed"] if "run" in one else 0,
+                edits=tuple(edits),
+                tests=tuple(one.get("tests", ())),
+            )
+            faults.append(fault)
     return faults
+
+
+def recorded_seeds() -> list[tuple[str, int]]:
+    """Return each kind of fault run and seed that a fault names."""
+    return sorted({(fault.run, fault.seed) for fault in load() if fault.run})
+
+
+def record_seed(fault: Fault, seed: int) -> None:
+    """Replace the seed of `fault` in its table."""
+    path = _FAULTS / f"{fault.part}.toml"
+    position = [each.name for each in load([fault.part])].index(fault.name)
+    text = path.read_text()
+    old = [*re.finditer(r"(?m)^seed = \d+", text)][position]
+    path.write_text(f"{text[: old.start()]}seed = {seed}{text[old.end() :]}")
 
 
 def locate(test: str) -> str:

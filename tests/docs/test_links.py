@@ -37,8 +37,7 @@ def test_the_guarantees_name_existing_invariants_and_tests() -> None:
     tables = re.findall(r"(?m)^\| Promise \|.*\n.*\n((?:\|.*\n)+)", page)
     promises = [row.split(" | ") for table in tables for row in table.splitlines()]
     assert len(promises) > 20
-    assert all(re.match(r"`[\w-]+`: ", result) for *_, result in promises)
-    terms = {term for _, _, tests, _ in promises for term in CODE.findall(tests)}
+    terms = {term for _, _, tests in promises for term in CODE.findall(tests)}
     source = "\n".join(p.read_text() for p in (ROOT / "tests").rglob("test_*.py"))
     defined = {*re.findall(r"def (test_\w+)\(", source), *(i.__name__ for i in invariants.ALL)}
     assert not [term for term in terms - defined if not (ROOT / term).exists()]

@@ -1,4 +1,7 @@
-"""The program of `make sim`. Its arguments are those of `raftify.testing.fault_injection`."""
+"""The program of `make sim`.
+
+Its first argument is the kind of run. The others are those of `raftify.testing.fault_injection`.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +9,17 @@ import sys
 from collections.abc import Sequence
 
 from raftify.testing import fault_injection
-from tests.robustness.simulation.full_run import run_seed
+from tests.robustness.simulation.kinds import KINDS, load_run
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
-    """Execute full runs; return the exit status."""
-    return fault_injection.main(
-        arguments, run=run_seed, program="python -m tests.robustness.simulation"
-    )
+def main(arguments: Sequence[str]) -> int:
+    """Execute fault runs; return the exit status."""
+    if not arguments or arguments[0] not in KINDS:
+        sys.exit(f"the kind of run must be one of: {', '.join(KINDS)}")
+    kind, *options = arguments
+    program = f"python -m tests.robustness.simulation {kind}"
+    return fault_injection.main(options, run=load_run(kind), program=program)
 
 
 if __name__ == "__main__":
-    sys.exit(main())
+    sys.exit(main(sys.argv[1:]))

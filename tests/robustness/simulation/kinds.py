@@ -1,0 +1,24 @@
+"""The kinds of fault runs, as in `make sim KIND=...`."""
+
+from __future__ import annotations
+
+from importlib import import_module
+
+from raftify.testing.fault_injection.program import RunSeed
+
+#: The module of each kind.
+KINDS = {
+    "full": "tests.robustness.simulation.full_run",
+    "focused": "tests.robustness.simulation.focused.run",
+    "core": "tests.robustness.simulation.core.core_run",
+    "start": "tests.raft.node.start.lifecycle_run",
+    "objects": "tests.robustness.simulation.objects.cluster_run",
+    "releases": "tests.robustness.simulation.objects.release_run",
+    "coordination": "tests.coordination.fault_run",
+}
+
+
+def load_run(kind: str) -> RunSeed:
+    """Return the function that runs one seed of `kind`."""
+    run_seed: RunSeed = import_module(KINDS[kind]).run_seed
+    return run_seed
