@@ -19,8 +19,8 @@ from pathlib import Path
 
 from raftify import new_event_loop
 from raftify.raft.config.secret import generate_secret
-from tests.robustness.chaos.gray.faults import FAULTS, Fault
-from tests.robustness.chaos.gray.measure import Result, measure, table
+from tests.robustness.chaos.gray.faults import FAULTS, RANDOM_LOSS, Fault
+from tests.robustness.chaos.gray.measure import SETTLED, Result, measure, table
 from tests.robustness.chaos.gray.packets import TUN, PacketNetwork
 from tests.robustness.chaos.gray.processes import Processes
 from tests.robustness.chaos.gray.quiet import QuietRun
@@ -66,7 +66,9 @@ async def run_faults(
             run = partial(measure, rate=_WRITES_PER_SECOND, compare=not arguments.no_latency)
             runs = []
             for bed, fault in zip(beds, group, strict=True):
-                runs.append(asyncio.create_task(run(bed, fault)))
+                # Random loss has no fixed limit, and real processes cannot repeat a seed.
+                settled = 2 * SETTLED if fault.name == RANDOM_LOSS.name else SETTLED
+                runs.append(asyncio.create_task(run(bed, fault, settled=settled)))
                 # Otherwise all clusters would flush and run `status` at the same moments.
                 await asyncio.sleep((2 + 1 / len(group)) / _WRITES_PER_SECOND)
             results += await asyncio.gather(*runs)

@@ -90,13 +90,14 @@ def _links(conditions: LinkConditions) -> Callable[[Testbed, str], Awaitable[Non
 _DISK = "slow disk|check the disk"
 _NO_CONTACT = "has no contact with"
 _LOSS = f"loses messages|is cut|{_NO_CONTACT}"
+RANDOM_LOSS = Fault("30 % loss", _links(LinkConditions(loss=0.3)), _LOSS)
 _OF_ANY_MEMBER = (
     Fault("a flush takes 0.5 s", lambda bed, name: bed.slow_disk(name, 0.5), _DISK),
     Fault("a flush takes 3 s", lambda bed, name: bed.slow_disk(name, 3), _DISK),
     Fault("the disk hangs", lambda bed, name: bed.slow_disk(name, None), _DISK),
     Fault("cannot send", partial(links, conditions=CUT, into=False), _NO_CONTACT),
     Fault("cannot receive", partial(links, conditions=CUT, out=False), _NO_CONTACT),
-    Fault("30 % loss", _links(LinkConditions(loss=0.3)), _LOSS),
+    RANDOM_LOSS,
     Fault("150 ms delay", _links(LinkConditions(delay=0.15)), "is slow: a round trip"),
     Fault("large packets dropped", _links(LinkConditions(max_packet_bytes=1400)), _LOSS),
     Fault("flapping link", flap, _LOSS),

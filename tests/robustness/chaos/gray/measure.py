@@ -17,8 +17,10 @@ from raftify.raft.wire.problem import Problem
 from raftify.raft.wire.report import NodeReport
 from tests.robustness.chaos.gray.faults import Fault, Testbed
 
-#: Seconds before the fault, from its start to the measurement, and of a measurement.
-_BEFORE, _SETTLED, _WINDOW = 3.0, 15.0, 5.0
+#: Seconds before the fault, and of a measurement.
+_BEFORE, _WINDOW = 3.0, 5.0
+#: The usual seconds from the start of a fault to the measurement.
+SETTLED = 15.0
 #: A write does not fit into one packet.
 _PADDING = bytes(2000)
 #: A write that takes more seconds is slow. Each of the faults can cause that.
@@ -37,6 +39,8 @@ class Result:
 
     fault: Fault
     label: str
+    #: The start of the measurement.
+    settled: float
     writes: list[Write] = field(default_factory=list)
     statuses: list[tuple[float, list[Problem]]] = field(default_factory=list)
     leader_changes: int = 0
@@ -46,23 +50,24 @@ class Result:
     #: Writes that were acknowledged and are missing, or that were applied twice.
     wrong_writes: int = 0
 
-    def latency(self, start: float = _SETTLED) -> float:
+    def latency(self, start: float | None = None) -> float:
+        start = start or self.settled
         return median_low(w.end - w.start for w in self.writes if 0 <= w.start - start < _WINDOW)
 
     def gap(self) -> float:
         """Return the longest time without an acknowledged write."""
-        end = _SETTLED + _WINDOW
+        end = self.settled + _WINDOW
         times = [0, *sorted(w.end for w in self.writes if 0 < w.end < end), end]
         return max(b - a for a, b in itertools.pairwise(times))
 
     def slow_until(self) -> float:
         """Return the start of the last write that was slow or has failed."""
-        writes = (w for w in self.writes if 0 <= w.start < _SETTLED + _WINDOW - 1)
+        writes = (w for w in self.writes if 0 <= w.start < self.settled + _WINDOW - 1)
         return max((w.start for w in writes if w.end - w.start > _SLOW), default=0)
 
     def diagnoses(self) -> list[str]:
         """Return for each settled status the line that names the member and the fault, or ""."""
-        return [self._diagnosis(lines) for time, lines in self.statuses if time >= _SETTLED]
+        return [self._diagnosis(lines) for time, lines in self.statuses if time >= self.settled]
 
     def _diagnosis(self, lines: Sequence[Problem]) -> str:
         texts = (line.text for line in lines if self.label in line.text)
@@ -97,19 +102,21 @@ async def reports(bed: Testbed, names: Sequence[str]) -> list[NodeReport]:
     return found
 
 
-async def measure(bed: Testbed, fault: Fault, *, rate: float, compare: bool = True) -> Result:
+async def measure(
+    bed: Testbed, fault: Fault, *, rate: float, compare: bool = True, settled: float = SETTLED
+) -> Result:
     """Start `rate` writes per second. With `compare`, also measure without the faulty member."""
     loop, names = asyncio.get_running_loop(), [*bed.addresses]
     before = dict(zip(names, await reports(bed, names), strict=True))
     name = next(n for n, r in before.items() if (r.node_id == r.leader_id) == fault.on_leader)
     node_id, healthy = before[name].node_id, [each for each in names if each != name]
-    result = Result(fault, f"(node {node_id})")
+    result = Result(fault, f"(node {node_id})", settled)
     start = loop.time() + _BEFORE
     statuses: list[tuple[float, list[Problem]]] = []
 
     async def run_status() -> None:
         while True:
-            await asyncio.sleep(2 if loop.time() - start < _SETTLED - 2 else 1)
+            await asyncio.sleep(2 if loop.time() - start < settled - 2 else 1)
             problems = await bed.status()
             statuses.append((loop.time() - start, problems))
 
@@ -120,7 +127,7 @@ async def measure(bed: Testbed, fault: Fault, *, rate: float, compare: bool = Tr
         writer = tasks.create_task(_write(client, result.writes, start, rate))
         await asyncio.sleep(_BEFORE)
         injection, operator = tasks.create_task(inject()), tasks.create_task(run_status())
-        await asyncio.sleep(_SETTLED + _WINDOW)
+        await asyncio.sleep(settled + _WINDOW)
         after, result.statuses = await reports(bed, healthy), statuses.copy()
         result.still_leads = any(report.leader_id == node_id for report in after)
         result.leader_changes = after[0].leader_changes - before[healthy[0]].leader_changes
