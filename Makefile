@@ -1,135 +1,185 @@
-# All targets use a virtual environment in .venv, and create it if necessary. PYTHON is the interpreter for
-# the environment (3.11 or newer). ARGS is passed to the program of a target.
+# Each target creates the virtual environment .venv if necessary, and installs what it needs.
+# CONTRIBUTING.md says when to use each target.
 
+# The interpreter for a new environment: CPython 3.11 or newer.
 PYTHON ?= python3
-VENV := .venv
-BIN := $(VENV)/bin
-ARGS ?=
-SEEDS ?= 100
-SEED ?=
-WORKERS ?= 4
-KIND ?=
-NAME ?= cluster
-WHAT ?=
+# More arguments for the program of a target, as in `make test ARGS=tests/core`.
+ARGS =
+# The number of test processes. It exceeds two cores, because tests also wait for their nodes.
+WORKERS = 4
+# Each commit has other seeds, so that a long run does not repeat the previous one.
+FIRST_SEED := $(shell printf %d 0x$$(git rev-parse --short=7 HEAD 2> /dev/null || echo 0))
 
-# Each file marks an installed set of dependencies. It is updated when the dependencies change.
-RUN := $(VENV)/.installed-run
-DEV := $(VENV)/.installed-dev
-BENCH := $(VENV)/.installed-bench
+VENV = .venv
+BIN = $(VENV)/bin
+RUN = $(BIN)/python -m
+# One worker runs all tests of a file, so that it creates their shared fixtures only once. The
+# files run in the order of their names: sorted by their number of tests, the slowest would be last.
+PARALLEL = -n $(WORKERS) --dist loadfile --no-loadscope-reorder
+PYTEST = TMPDIR="$$(scripts/temporary_folder.sh)" $(RUN) pytest $(PARALLEL)
 
-# There are more workers than cores on a small machine, because the tests spend half of their time waiting
-# (for elections, disks and processes). One worker runs all tests of a file, so shared fixtures are created
-# once. The files run in the order of their names. Sorted by number of tests, the slowest would run last.
-PARALLEL := -n $(WORKERS) --dist loadfile --no-loadscope-reorder
-# The tests start hundreds of interpreters. If the environment disables writing of bytecode, half of the start
-# time is spent on compiling this package.
-CACHED := PYTHONDONTWRITEBYTECODE=
-# Temporary files are kept in memory if /dev/shm has 4 GB free and allows programs, because the storage tests
-# spend most of their time in fsync otherwise. TMPDIR selects another folder. The long tests use the disk.
-SHM = $(shell grep -s ' /dev/shm ' /proc/mounts | grep -qv noexec && df -Pk /dev/shm | awk 'NR == 2 && $$4 > 4e6 {print $$6}')
-IN_MEMORY = TMPDIR="$(or $(TMPDIR),$(SHM))"
-PYTEST := $(CACHED) $(BIN)/python -m pytest
-# With ARGS, one of several runs can select no test. pytest then exits with 5.
-UNLESS_EMPTY = $(if $(ARGS),|| [ $$? = 5 ])
-MODULE := $(BIN)/python -m
+# The tests start hundreds of interpreters. Without bytecode, each would compile the package again.
+unexport PYTHONDONTWRITEBYTECODE
 
-# $(call choose,VARIABLE,default,values): the value of the variable. Any other value stops make with the list.
-choose = $(or $(filter $(or $($1),$2),$3),$(error $1=$($1) is unknown: use one of $3))
-
-.PHONY: help setup demo test test-fast test-long test-external lint fix sim soak bench docs generate release-check clean
-.DEFAULT_GOAL := help
+# The targets share one environment, and their tests need the cores.
+.NOTPARALLEL:
+# These targets also run if a file or a folder has their name.
+.PHONY: help demo setup test lint fix docs protos generate clean sim chaos mutants fuzz soak bench
 
 help: ## show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-17s %s\n", $$1, $$2}' Makefile
 
-setup: $(DEV) ## create .venv with all dependencies for development
+# Daily work
 
-demo: $(RUN) ## run three nodes, kill the leader under load, and check the result
-	@$(MODULE) examples.demo $(ARGS)
+demo: $(VENV)/.package ## run three nodes, kill the leader under load, and check the result
+	@$(RUN) examples.demo $(ARGS)
 
-test: $(DEV) ## run all but the longest tests; ARGS="-k membership" selects some, WORKERS=0 uses one process
-	$(IN_MEMORY) $(PYTEST) $(PARALLEL) -m "not long" $(ARGS)
+setup: $(VENV)/.test $(VENV)/.examples ## install the packages for the examples and the fast tests
 
-test-fast: $(DEV) ## run the tests of all layers without sockets, processes, real time and fault runs; ARGS="tests/raft/node" selects some
-	$(IN_MEMORY) $(PYTEST) -n auto --maxprocesses 8 --dist loadfile -m "not long and not real and not randomized" $(ARGS)
+# These tests wait less, and each worker needs time to collect them.
+test: WORKERS = 3
+test: $(VENV)/.test ## run the fast tests of all layers
+	$(PYTEST) $(ARGS)
 
-# Each long test is in one of these parts. The simulated tests need only processor time, so .ci/run can give
-# them a low priority.
-SIMULATED := (randomized and not real)
-LONG_simulated = -n $(WORKERS) --dist loadfile -m "long and not alone and $(SIMULATED)"
-LONG_other = -n $(WORKERS) --dist loadfile -m "long and not alone and not $(SIMULATED)"
-LONG_alone = -m alone
+# `testpaths` in pyproject.toml has only the files of `make test`.
+test-slow: $(VENV)/.integration ## run the slow tests, and those with other libraries
+	$(PYTEST) -o testpaths=tests -m "slow and not release" $(ARGS)
 
-test-long: WORKERS = 2
-test-long: $(DEV) ## run the tests that `make test` omits; WHAT=simulated, other or alone selects a part
-	$(foreach what,$(call choose,WHAT,simulated other alone,simulated other alone),($(PYTEST) $(LONG_$(what)) $(ARGS) $(UNLESS_EMPTY)) &&) true
+test-all: $(VENV)/.integration ## run the fast and the slow tests
+	$(PYTEST) -o testpaths=tests -m "not release" $(ARGS)
 
-test-external: $(DEV) $(if $(filter operations,$(WHAT)),,build/patroni/bin/patroni) ## run the tests that need other programs; WHAT=etcd_clients or operations selects some
-	$(PYTEST) $(addprefix tests/external/,$(call choose,WHAT,etcd_clients operations,etcd_clients operations)) --timeout 600 $(ARGS)
-
-lint: $(DEV) ## check format, style and types; changes no file
+lint: $(VENV)/.lint ## check format, style, imports and types
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
+	$(BIN)/lint-imports --no-cache
 	$(BIN)/mypy
 
-fix: $(DEV) ## format the code, and fix linter errors where possible
+fix: $(VENV)/.lint ## fix what the linter can fix, and format the code
+	$(BIN)/ruff check --fix-only .
 	$(BIN)/ruff format .
-	$(BIN)/ruff check --fix .
 
-# The arguments that select the seeds. $(1) begins the name of the trace of a single seed.
-seeds = $(if $(SEED),--seed $(SEED) --trace sim-results/$(1)$(SEED).txt,--seeds $(SEEDS))
-SIM_full := tests.robustness.simulation $(call seeds,) \
-  $(if $(SEED),--drawing sim-results/$(SEED).html)
-SIM_focused := tests.robustness.simulation.focused.run $(call seeds,focused-)
-SIM_core := tests.robustness.simulation.core.core_run $(call seeds,core-)
-SIM_start := tests.raft.node.start.lifecycle_run $(call seeds,start-)
-SIM_objects := tests.robustness.simulation.objects.cluster_run $(call seeds,objects-)
-SIM_releases := tests.robustness.simulation.objects.release_run $(call seeds,releases-)
-SIM_coordination := tests.coordination.fault_run $(call seeds,coordination-)
-SIM_mutants := scripts.mutation.run
+docs: $(VENV)/.docs ## build the manual into build/site, and check its links
+	@$(RUN) scripts.docs_site
 
-sim: $(DEV) ## randomized fault runs in virtual time; KIND=full, focused, core, start, objects, releases, coordination or mutants; SEEDS=100 runs many, SEED=7 traces one
-	@mkdir -p sim-results
-	@$(MODULE) $(SIM_$(call choose,KIND,full,full focused core start objects releases coordination mutants)) $(ARGS)
+protos: ## write the gRPC stubs; it needs Python 3.11 or 3.12
+	PYTHON="$(PYTHON)" scripts/protos.sh
 
-SOAK_all := scripts.soak
-SOAK_chaos := tests.robustness.chaos
-SOAK_fuzz := tests.robustness.fuzz
+generate: $(VENV)/.lint ## write the types of the blocking API, and the dashboard
+	$(RUN) scripts.generate.blocking_stub
+	$(RUN) scripts.generate.dashboard
 
-soak: $(DEV) $(if $(filter fuzz,$(KIND)),$(VENV)/.installed-fuzz,$(BENCH)) ## all long checks in parts, for hours; it resumes, and ARGS=--list shows the state; KIND=chaos only injects faults into real processes, ten minutes with ARGS="--cycles 10"; KIND=fuzz fuzzes the decoders
-	@exec $(MODULE) $(SOAK_$(call choose,KIND,all,all chaos fuzz)) $(ARGS)
-
-# PySyncObj has no wheel, so scripts/setup.sh cannot install it.
-bench: $(BENCH) ## measure speed; NAME=cluster, peers, scale, objects, records, upgrades, jobs, coordination, snapshots, core, simulation or engine
-ifneq ($(filter pysyncobj,$(ARGS)),)
-	-@$(MODULE) pip install --quiet --disable-pip-version-check pysyncobj==0.3.17
-endif
-	@$(MODULE) benchmarks.$(call choose,NAME,cluster,cluster peers scale objects records upgrades jobs coordination snapshots core simulation engine) $(ARGS)
-
-docs: $(VENV)/.installed-docs ## build the documentation site into build/site; broken links fail the build
-	@$(MODULE) scripts.docs_site
-
-GENERATE_protos := PYTHON="$(PYTHON)" scripts/protos.sh
-GENERATE_stub := $(MODULE) scripts.generate.blocking_stub
-GENERATE_dashboard := $(MODULE) scripts.generate.dashboard
-GENERATE_golden := $(MODULE) pytest tests/core/golden --rewrite-golden
-GENERATE_screenshots := $(MODULE) scripts.generate.screenshots
-GENERATE_release_data := $(MODULE) scripts.generate.release_data
-GENERATE_calls := $(MODULE) tests.objects.costs.counting --write
-
-generate: $(DEV) ## write the generated files: WHAT=protos, stub and dashboard by default; golden, screenshots, release_data and calls on request
-	$(foreach what,$(call choose,WHAT,protos stub dashboard,protos stub dashboard golden screenshots release_data calls),$(GENERATE_$(what)) &&) true
-
-release-check: ## build the package, install it in an empty environment, and run a program of the README
-	@PYTHON="$(PYTHON)" scripts/release_check.sh
-
-clean: ## remove all generated files, including .venv
-	rm -rf $(VENV) .venv-protos build dist bench-results sim-results .mypy_cache .pytest_cache .ruff_cache .hypothesis
+clean: ## remove .venv, the caches and the output of all targets
+	rm -rf $(VENV) .venv-protos build dist bench-results sim-results
+	rm -rf .mypy_cache .pytest_cache .ruff_cache .hypothesis
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
-$(addprefix $(VENV)/.installed-,run dev bench docs fuzz): $(VENV)/.installed-%: pyproject.toml scripts/setup.sh
-	@PYTHON="$(PYTHON)" scripts/setup.sh $(VENV) $*
+# Long runs
+
+KIND = full
+SEEDS = 100
+SEED =
+sim: $(VENV)/.test ## simulate random faults; KIND=full SEEDS=100, or SEED=7 for one trace
+ifdef SEED
+	@mkdir -p sim-results
+	$(RUN) tests.robustness.simulation $(KIND) --seed $(SEED) \
+	  --trace sim-results/$(KIND)-$(SEED).txt --drawing sim-results/$(KIND)-$(SEED).html $(ARGS)
+else
+	$(RUN) tests.robustness.simulation $(KIND) --first $(FIRST_SEED) --seeds $(SEEDS) $(ARGS)
+endif
+
+chaos: $(VENV)/.integration ## inject faults into real processes
+	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) $(ARGS)
+
+mutants: $(VENV)/.integration ## check that the tests and seeds find each deliberate fault
+	$(RUN) scripts.mutation.run $(ARGS)
+
+fuzz: $(VENV)/.fuzz ## fuzz the decoders
+	$(RUN) tests.robustness.fuzz $(ARGS)
+
+MINUTES = 60
+soak: $(VENV)/.integration ## search for bugs with new seeds; MINUTES=60
+	@scripts/soak.sh $(BIN)/python $(MINUTES) $(FIRST_SEED)
+
+NAME = cluster
+bench: $(VENV)/.bench ## measure speed; NAME=cluster selects a module of benchmarks/
+	@$(RUN) benchmarks.$(NAME) $(ARGS)
+
+# The release check and its parts
+
+release-check: ## run `mutants` and each of the following parts, with logs in build/logs
+	@scripts/run_targets.sh check-package check-versions check-tests check-operations check-etcd \
+	  mutants check-seeds check-chaos check-power check-files check-crashes check-bit-flips \
+	  check-attacks
+
+check-package: ## build the wheel, install it, and run the first program of the README
+	PYTHON="$(PYTHON)" scripts/check_package.sh
+
+check-versions: build/oldest/.test build/newest/.test ## the fast tests with other versions
+	$(MAKE) test VENV=build/oldest
+	$(MAKE) test VENV=build/newest
+
+# One test at a time, because another one would delay its processes.
+check-tests: $(VENV)/.release build/oldest/.test build/newest/.test ## the `release` tests
+	$(RUN) pytest -o testpaths=tests -m release $(ARGS)
+
+check-operations: $(VENV)/.release ## the runbooks, the console and the files in deploy/
+	$(RUN) pytest tests/external/operations -m release --timeout 600 $(ARGS)
+
+check-etcd: $(VENV)/.release build/patroni/bin/patroni ## etcdctl, Go, Patroni and Kubernetes
+	$(RUN) pytest tests/external/etcd_clients -m release --timeout 600 $(ARGS)
+
+check-seeds: ## new seeds of each kind of simulation
+	$(MAKE) sim KIND=core SEEDS=1000
+	$(MAKE) sim KIND=focused SEEDS=300
+	$(MAKE) sim KIND=start SEEDS=200
+	$(MAKE) sim KIND=full SEEDS=100
+	$(MAKE) sim KIND=objects SEEDS=100
+	$(MAKE) sim KIND=releases SEEDS=60
+	$(MAKE) sim KIND=coordination SEEDS=20
+
+check-chaos: $(VENV)/.integration ## faults of processes, network and disks, with three nodes
+	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) --sizes 3 --cycles 100 --power-rounds 0 $(ARGS)
+
+check-power: $(VENV)/.integration ## power cuts, with five nodes
+	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) --sizes 5 --only power,flipped $(ARGS)
+
+check-files: $(VENV)/.test ## killed writers and damaged files of the log
+	$(RUN) tests.raft.storage.soak --first $(FIRST_SEED) --seeds 3 $(ARGS)
+
+check-crashes: $(VENV)/.test ## a crash at each `await` of a simulated node
+	$(RUN) tests.testing.simulation.crash_sweep --first $(FIRST_SEED) --seeds 3 $(ARGS)
+
+check-bit-flips: $(VENV)/.test ## flipped bits in the records of a class
+	$(RUN) tests.robustness.bit_flips.survey --seed $(FIRST_SEED) \
+	  --stopped 600 --running 300 --real 10 $(ARGS)
+
+check-attacks: $(VENV)/.test ## invalid requests and floods on the port of a node
+	$(RUN) tests.robustness.attacks.port --seed $(FIRST_SEED) --minutes 10 $(ARGS)
+
+# Environments
+
+# The file .venv/.NAME records that the dependency group NAME of pyproject.toml is installed.
+$(VENV)/.%: pyproject.toml
+	@PYTHON="$(PYTHON)" scripts/install.sh $(VENV) --group $*
+	@touch $@
+
+$(VENV)/.package: pyproject.toml
+	@PYTHON="$(PYTHON)" scripts/install.sh $(VENV)
+	@touch $@
+
+# The lower bounds come in a second step, because no release of grpcio-tools accepts all of them.
+build/oldest/.test: pyproject.toml
+	uv venv --clear --python 3.11 build/oldest
+	uv pip install --quiet --python build/oldest --editable . --group test
+	uv pip install --python build/oldest --upgrade --resolution lowest-direct \
+	  --requirements pyproject.toml --all-extras
+	@touch $@
+
+build/newest/.test: pyproject.toml
+	uv venv --clear --python 3.14 build/newest
+	uv pip install --quiet --python build/newest --editable . --group test
+	@touch $@
 
 build/patroni/bin/patroni:
-	$(PYTHON) -m venv build/patroni
-	build/patroni/bin/pip install --quiet --disable-pip-version-check "patroni[etcd3,psycopg2-binary]==4.1.5"
+	uv venv --clear --python "$(PYTHON)" build/patroni
+	uv pip install --quiet --python build/patroni "patroni[etcd3,psycopg2-binary]==4.1.5"

@@ -2,7 +2,7 @@
 
 `python -m benchmarks.peers.report FILE...` publishes the JSON files of finished runs. It stores
 their medians in published.json, and replaces the marked blocks of the pages. Without a file, it
-uses the stored medians. A test checks that the pages agree.
+uses the stored medians.
 
 A run replaces only the parts that it has measured. Each part keeps the settings of its run, so the
 pages say how each figure was measured. A run with an objection of `benchmarks.machine` is refused.

@@ -22,7 +22,7 @@ def main() -> int:
         return 1
     options = ["--fail-on-warning", "--quiet", f"--conf-dir={HERE}", f"--doctree-dir={work}/cache"]
     code = subprocess.call(
-        [sys.executable, "-m", "sphinx", *options, work / "docs", site], cwd=ROOT
+        [sys.executable, "-m", "sphinx", "--jobs=auto", *options, work / "docs", site], cwd=ROOT
     )
     print("docs: the build failed" if code else f"docs: open {site / 'index.html'}")
     return code

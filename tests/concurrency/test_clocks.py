@@ -76,7 +76,7 @@ WITHOUT_UVLOOP = "import sys\nsys.modules['uvloop'] = None\n"
 
 
 @pytest.mark.real
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "start",
     [

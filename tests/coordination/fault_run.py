@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 import math
-import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import closing, nullcontext, suppress
@@ -22,7 +21,7 @@ from raftify.coordination.store.machine import CoordinationMachine
 from raftify.coordination.store.operations import Compare, Put, Txn, TxnOp
 from raftify.coordination.store.state import Coordination
 from raftify.raft.storage.records.store import RecordStorage
-from raftify.testing.fault_injection import RunReport, SimulationFailed, main
+from raftify.testing.fault_injection import RunReport, SimulationFailed
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.instrumentation import WALL_CLOCK_START
 from raftify.testing.simulation.node import SimulatedNode
@@ -324,7 +323,3 @@ def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
         result.trace.digest(),
     )
     return report
-
-
-if __name__ == "__main__":
-    sys.exit(main(run=run_seed, program="python -m tests.coordination.fault_run"))

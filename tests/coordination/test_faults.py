@@ -18,7 +18,7 @@ from raftify.coordination.store.watches import WatchHub
 from tests.coordination.fault_run import RECOVERY_RULE, FaultRun, run_seed
 from tests.support.coordination import ServiceMembers, simulated_service
 
-pytestmark = [pytest.mark.randomized, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.timeout(300)
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -27,6 +27,7 @@ def test_the_guarantees_hold(seed: int) -> None:
     assert unchecked == (set() if seed == 1 else {RECOVERY_RULE})
 
 
+@pytest.mark.release
 def test_a_seed_repeats_its_digest_in_another_process() -> None:
     """The other process has another process id, other string hashes and other memory addresses.
 
@@ -69,6 +70,7 @@ BUGS: dict[str, tuple[object, str, Callable[[Any], Any]]] = {
 }
 
 
+@pytest.mark.release
 @pytest.mark.parametrize("rule", BUGS)
 @simulated_service(invariants=False)
 async def test_each_check_can_fail(

@@ -86,7 +86,6 @@ class Counters:
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.long
 async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         nodes = Counters(tmp_path, stack)

@@ -177,7 +177,6 @@ async def test_the_repairs_of_kvstore_work(tmp_path: Path) -> None:
                 await run(add_fourth[-1])
 
 
-@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(shutil.which("curl") is None, reason="the READMEs use curl")

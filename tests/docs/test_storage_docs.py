@@ -26,7 +26,6 @@ def snippets(page: str) -> list[str]:
     return found
 
 
-@pytest.mark.long
 def test_the_example_of_a_conformance_suite_passes(tmp_path: Path) -> None:
     """It takes too long for the test of all pages."""
     [code] = [code for code in snippets("storage.md") if "CrashSafeStorageSuite" in code]

@@ -181,7 +181,6 @@ async def test_open_requests_finish_before_a_node_stops(tmp_path: Path) -> None:
         assert (status, answer["error"]) == (504, "DeadlineExceeded")
 
 
-@pytest.mark.long
 async def test_startup_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     async with cluster_of(tmp_path / "a", 1) as (running,):
         other = KvNode(tmp_path / "b")

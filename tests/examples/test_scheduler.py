@@ -21,7 +21,6 @@ async def end(process: asyncio.subprocess.Process) -> None:
 
 
 @pytest.mark.real
-@pytest.mark.long
 @pytest.mark.timeout(300)
 async def test_one_process_at_a_time_runs_the_scheduler(tmp_path: Path) -> None:
     addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]

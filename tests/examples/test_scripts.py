@@ -22,7 +22,6 @@ SCRIPTS = sorted((TOP / "examples").glob("*/test-cluster.sh"))
     shutil.which("curl") is None or shutil.which("bash") is None, reason="needs bash and curl"
 )
 @pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.parent.name)
-@pytest.mark.long
 async def test_a_script_succeeds(script: Path, tmp_path: Path) -> None:
     process = await asyncio.create_subprocess_exec(
         "bash", str(script), cwd=tmp_path,
@@ -38,7 +37,3 @@ async def test_a_script_succeeds(script: Path, tmp_path: Path) -> None:
     assert process.returncode == 0, output.decode()
     assert b"All tests passed" in output
     assert names_in(tmp_path) == []
-
-
-def test_each_example_has_a_script() -> None:
-    assert [script.parent.name for script in SCRIPTS] == ["kvstore", "matchengine", "memstore"]

@@ -59,6 +59,7 @@ async def test_a_lagging_follower_waits_for_all_writes(members: Members, restore
     assert (leader.runtime.state.term, follower.runtime.storage.first_index()) == (term, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("role", [0, 1])
 @replicated(Bank)
 async def test_an_isolated_member_needs_stale(members: Members, restored: Any, role: int) -> None:
@@ -70,6 +71,7 @@ async def test_an_isolated_member_needs_stale(members: Members, restored: Any, r
     assert await restored(node, await read(node, stale=True)) == ["a"]
 
 
+@pytest.mark.slow
 @replicated(Bank, tick_interval=1)
 async def test_abandoned_backups_are_limited_and_end(members: Members) -> None:
     leader, *_ = await members.roles()

@@ -32,6 +32,7 @@ async def assert_refused_at_once(call: Awaitable[object]) -> None:
             await call
 
 
+@pytest.mark.slow
 @replicated(Bank, raft_config=FEW_HEARTBEATS)
 async def test_with_all_disks_full_the_leader_stays_and_refuses_calls_at_once(
     members: Members,
@@ -76,6 +77,7 @@ async def test_a_refusal_names_the_limit_that_the_records_have_reached(members: 
     assert await committed == 2
 
 
+@pytest.mark.slow
 @replicated(Bank, raft_config=FEW_HEARTBEATS)
 async def test_ready_waits_until_there_is_space(members: Members) -> None:
     leader, follower, _ = await members.roles()
@@ -123,6 +125,7 @@ async def test_a_leader_with_a_full_disk_does_not_transfer_to_a_voter_that_canno
     assert await committed == 2
 
 
+@pytest.mark.slow
 @replicated(Bank, raft_config=FEW_HEARTBEATS)
 async def test_calls_do_not_wait_behind_an_entry_that_no_follower_can_store(
     members: Members,

@@ -17,6 +17,8 @@ from raftify.objects.store.replica import Replica
 from raftify.testing.simulation import SimulatedNode
 from tests.support.states import Bank, Members, SimulatedClient, replicated
 
+pytestmark = pytest.mark.slow
+
 #: Seconds between two looks at a member.
 STEP = 0.0002
 

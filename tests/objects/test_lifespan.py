@@ -91,7 +91,7 @@ uvicorn.run(fastapi.FastAPI(lifespan=node.lifespan), port=0)
 """
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_a_failed_node_ends_the_process(tmp_path: Path) -> None:
     async with program("-c", FAILING_SERVER, free_address(), str(tmp_path)) as server:
         output, _ = await server.communicate()

@@ -182,6 +182,7 @@ def test_the_end_reports_a_change_in_place_but_hides_no_exception(backup: Path) 
         shop.orders[-1]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
 def test_without_a_block_the_copy_lasts_as_long_as_its_tables(
     backup: Path, temporary: Path
@@ -200,6 +201,7 @@ def test_without_a_block_the_copy_lasts_as_long_as_its_tables(
     assert not is_open()
 
 
+@pytest.mark.slow
 def test_a_scan_keeps_few_records_in_memory(backup: Path) -> None:
     with open_backup(Shop, backup) as shop:
         tracemalloc.start()

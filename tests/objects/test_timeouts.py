@@ -28,6 +28,7 @@ def hold(node: SimulatedNode[Any], method: str) -> asyncio.Event:
     return may_continue
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", ["restore", "apply"])
 @replicated(Bank)
 async def test_a_node_that_loads_its_data_says_so(members: Members, method: str) -> None:
@@ -50,6 +51,7 @@ async def test_a_node_that_loads_its_data_says_so(members: Members, method: str)
     assert await members.read(node, Bank.balance, "ann") == 1
 
 
+@pytest.mark.slow
 @replicated(Bank)
 async def test_a_slow_follower_names_the_call_that_it_waits_for(members: Members) -> None:
     _, node, _ = await members.roles()

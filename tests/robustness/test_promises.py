@@ -100,6 +100,7 @@ def count_references() -> int:
     return len(without_simulator(targets)) + sum(map(len, unlisted))
 
 
+@pytest.mark.slow
 @simulated(invariants=False, snapshot_entries=100, snapshot_keep_entries=10, entry_cache_bytes=4096)
 async def test_a_steady_load_enlarges_neither_the_memory_nor_the_log(cluster: Cluster) -> None:
     """A short version of the steady load. It finds a leak of one object for each write."""

@@ -31,7 +31,6 @@ _UNAVAILABLE = 2
 
 
 @pytest.mark.real
-@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_only_holders_of_the_secret_can_use_the_cluster(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.robustness.test_protected_cluster", str(tmp_path)]

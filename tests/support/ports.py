@@ -19,10 +19,7 @@ _PORTS_PER_WORKER, _WORKERS = 2_000, 10
 
 
 def port_range(worker: str) -> range:
-    """Return the ports of a pytest-xdist worker ("gw0", "gw1", ...), or "" without workers.
-
-    A run without workers has the last range, because CI starts one beside a run with workers.
-    """
+    """Return the ports of a pytest-xdist worker ("gw0", "gw1", ...), or "" without workers."""
     number = int(worker.removeprefix("gw")) % _WORKERS if worker else _WORKERS - 1
     low = _LOW + number * _PORTS_PER_WORKER
     return range(low, low + _PORTS_PER_WORKER)

@@ -82,7 +82,7 @@ def module_on(system: str, module: str, *arguments: str) -> AbstractAsyncContext
     return program("-c", PRETEND.format(system) + code, *arguments, PYTHONUNBUFFERED="yes")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_nodes_locks_and_commands_on_windows(tmp_path: Path) -> None:
     gateway = f"GATEWAY = {free_address()!r}\n"
     *results, child, secret = output_of(
@@ -93,14 +93,14 @@ def test_nodes_locks_and_commands_on_windows(tmp_path: Path) -> None:
     assert secret.startswith("on Windows, the port ")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 def test_each_sync_flushes_the_cache_of_the_drive_on_macos(tmp_path: Path) -> None:
     lines = output_of(tmp_path, PRETEND.format("darwin"), PROGRAM, SYNCED)
     assert lines[:3] == ["5", "10", "False"]
     assert {".", "bank", "bank/log.tail", "bank/ORIGIN.new"} <= {*lines}
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_servers_on_windows_start_and_stop(tmp_path: Path) -> None:
     address, cli = free_address(), "raftify.cli.main"
     serve = ("serve", "tests.support.states:Bank", f"--data-dir={tmp_path}", f"--cluster={address}")
@@ -114,7 +114,7 @@ async def test_servers_on_windows_start_and_stop(tmp_path: Path) -> None:
             assert await process.wait() == 0
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_the_demo_on_windows() -> None:
     async with module_on("win32", "examples.demo") as demo:
         await read_until(demo, "All checks passed")

@@ -1,4 +1,4 @@
 """The encoding of messages and reports between nodes, and of records in the log.
 
-`make generate` writes the `*_pb2*` modules from protos/.
+`make protos` writes the `*_pb2*` modules from protos/.
 """

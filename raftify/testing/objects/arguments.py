@@ -112,6 +112,8 @@ class Expression(NamedTuple):
 
 
 class Arguments(NamedTuple):
+    """The arguments of one generated call."""
+
     positional: list[Expression]
     named: dict[str, Expression]
 

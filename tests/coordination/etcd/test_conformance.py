@@ -31,7 +31,7 @@ from tests.coordination.etcd.blocking_client import (
 from tests.support.network.etcd_stub import stub
 from tests.support.ports import free_address
 
-pytestmark = [pytest.mark.long, pytest.mark.real]
+pytestmark = pytest.mark.real
 
 
 @pytest.fixture(scope="module")

@@ -220,7 +220,6 @@ async def test_twelve_secrets_are_one_response(server: Server) -> None:
 
 
 @pytest.mark.real
-@pytest.mark.long
 async def test_the_default_settings_allow_a_response_of_100_mb(server: Server) -> None:
     await start(server)
     await server.put_large(100)
@@ -228,7 +227,6 @@ async def test_the_default_settings_allow_a_response_of_100_mb(server: Server) -
 
 
 @pytest.mark.real
-@pytest.mark.long
 @pytest.mark.skipif(sys.platform == "win32", reason="the node cannot find its sockets")
 async def test_a_client_that_does_not_read_loses_the_place_for_large_responses(
     server: Server, monkeypatch: pytest.MonkeyPatch
@@ -251,7 +249,6 @@ async def test_a_client_that_does_not_read_loses_the_place_for_large_responses(
 
 
 @pytest.mark.real
-@pytest.mark.long
 @pytest.mark.parametrize("port", ["grpc", "gateway"])
 async def test_puts_pass_during_a_read_of_50000_keys(server: Server, port: str) -> None:
     await start(server)

@@ -96,7 +96,6 @@ async def test_a_read_only_client_of_etcd_cannot_write(server: Server) -> None:
             )
 
 
-@pytest.mark.long
 async def test_watches_of_etcd_end_after_a_revocation(server: Server) -> None:
     authority = await server.start_with_tls()
     await server.use_certificate(authority.issue("reader", "read-only"))
@@ -193,7 +192,6 @@ async def test_idle_streams_have_no_timers(server: Server) -> None:
     assert not any(call.done() for call in calls)
 
 
-@pytest.mark.long
 async def test_the_gateway_limits_connections_and_needs_its_port(server: Server) -> None:
     await server.start(max_connections=1)
     async with server.http.post("/v3/watch", json={"create_request": {}}):
@@ -233,7 +231,6 @@ async def start_held_put(server: Server) -> tuple[Any, asyncio.Event]:
     return put, resume
 
 
-@pytest.mark.long
 async def test_a_put_has_an_unknown_outcome_after_a_revocation(server: Server) -> None:
     authority = await server.start_with_tls()
     await server.use_certificate(authority.issue("writer", "client"))
@@ -277,7 +274,6 @@ async def test_a_running_write_delays_the_stop_only_for_the_request_timeout(serv
     assert "had no effect" not in await put.details()
 
 
-@pytest.mark.long
 async def test_a_waiting_lock_ends_with_its_lease_or_its_connection(server: Server) -> None:
     await server.start()
     await server.call("Lock", pb.LockRequest(name=b"a"))
@@ -291,7 +287,6 @@ async def test_a_waiting_lock_ends_with_its_lease_or_its_connection(server: Serv
     assert await waiting.details() == "mutex: session is expired"
 
 
-@pytest.mark.long
 async def test_a_cancelled_lock_keeps_the_key_of_its_repetition(server: Server) -> None:
     await server.start()
     held = await server.call("Lock", pb.LockRequest(name=b"a"))
@@ -307,7 +302,6 @@ async def test_a_cancelled_lock_keeps_the_key_of_its_repetition(server: Server) 
     assert (await second).key == own.key
 
 
-@pytest.mark.long
 async def test_a_cancelled_repetition_keeps_a_lock_that_the_first_call_has_got(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -335,7 +329,6 @@ async def test_a_cancelled_repetition_keeps_a_lock_that_the_first_call_has_got(
     assert (await server.call("Range", pb.RangeRequest(key=own.key))).count == 1
 
 
-@pytest.mark.long
 async def test_large_events_fail_unless_they_are_fragments(server: Server) -> None:
     await server.start()
     await server.put_large(9)
@@ -368,7 +361,6 @@ async def test_progress_follows_all_events(server: Server, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("limit", ["_MAX_STREAM_WATCHES", "_MAX_NODE_WATCHES"])
-@pytest.mark.long
 async def test_watches_are_limited(
     server: Server, monkeypatch: pytest.MonkeyPatch, limit: str
 ) -> None:
@@ -383,7 +375,6 @@ async def test_watches_are_limited(
     assert not (await create(stream)).canceled
 
 
-@pytest.mark.long
 async def test_a_client_that_does_not_read_uses_no_memory_and_allows_the_stop(
     server: Server,
 ) -> None:
@@ -400,7 +391,6 @@ async def test_a_client_that_does_not_read_uses_no_memory_and_allows_the_stop(
         await server.node.raft.quit()
 
 
-@pytest.mark.long
 async def test_calls_without_a_leader(server: Server) -> None:
     await server.start(request_timeout=1)
     other = Server(server.stack, server.path.with_name("other"))
@@ -419,7 +409,6 @@ async def test_calls_without_a_leader(server: Server) -> None:
         assert response.status == 503
 
 
-@pytest.mark.long
 async def test_large_watches_leave_room_for_others(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -434,7 +423,6 @@ async def test_large_watches_leave_room_for_others(
     await server.watch()
 
 
-@pytest.mark.long
 async def test_a_future_watch_does_not_stop_progress(server: Server) -> None:
     await server.start()
     stream = await server.watch(start_revision=100)
@@ -442,7 +430,6 @@ async def test_a_future_watch_does_not_stop_progress(server: Server) -> None:
     assert (await asyncio.wait_for(stream.read(), 10)).header.revision == 1
 
 
-@pytest.mark.long
 @pytest.mark.skipif(sys.platform == "win32", reason="the node cannot find its sockets")
 async def test_the_gateway_closes_a_connection_that_does_not_read(
     server: Server, monkeypatch: pytest.MonkeyPatch
@@ -465,7 +452,6 @@ async def test_the_gateway_asks_for_an_announced_body(server: Server) -> None:
     assert (await asyncio.wait_for(server.post("kv/txn", "{}", expect100=True), 10))[0] == 200
 
 
-@pytest.mark.long
 async def test_the_gateway_does_not_read_endless_chunks(server: Server) -> None:
     await server.start()
     assert (await server.post("kv/txn", "{}", chunked=True))[0] == 200
@@ -473,7 +459,6 @@ async def test_the_gateway_does_not_read_endless_chunks(server: Server) -> None:
         await read_until_closed(server.gateway, CHUNKED % line + b"1\r\n \r\n" * count)
 
 
-@pytest.mark.long
 async def test_a_deep_txn_is_invalid(server: Server) -> None:
     await server.start()
     request = pb.TxnRequest()

@@ -96,7 +96,6 @@ class Service(AsyncExitStack):
             return (await client.get_cluster_view()).leader_address
 
 
-@pytest.mark.long
 @pytest.mark.timeout(120)
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["kill", "freeze"])
 async def test_the_primitives_survive_the_leader(tmp_path: Path, fault: int) -> None:
@@ -135,7 +134,6 @@ async def test_the_primitives_survive_the_leader(tmp_path: Path, fault: int) -> 
     assert sorted(jobs) == [*range(1, 100)]
 
 
-@pytest.mark.long
 async def test_waiting_clients_follow_the_recovery_of_a_follower(tmp_path: Path) -> None:
     async with Service(tmp_path) as service:
         await service.spawn(*service.addresses)
@@ -164,7 +162,6 @@ with blocking.connect(sys.argv[1]) as cluster, cluster.lock("a", ttl=3):
 """
 
 
-@pytest.mark.long
 async def test_processes_share_a_node_and_a_killed_one_loses_its_lock(tmp_path: Path) -> None:
     address = free_address()
     async with serve(address=address, cluster=[address], data_dir=tmp_path) as member:
@@ -200,7 +197,6 @@ async def test_a_stream_without_watches_ends(
             await anext(await numbers.watch(prefix="k" * 800_000))
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("error", [ChangesLost, PeerRejected], ids=["recovered", "unrelated"])
 async def test_a_client_that_only_watches_notices_another_cluster(
     tmp_path: Path, error: type[Exception]

@@ -275,7 +275,6 @@ def test_a_large_request_with_an_extension_is_rejected(code: int) -> None:
     assert METHODS["put"].decode_result(machine.apply(valid), errors.Rejected)
 
 
-@pytest.mark.long
 class TestCoordinationMachine(StateMachineSuite):
     """It also applies the entries in processes with other hash seeds."""
 

@@ -131,7 +131,6 @@ def test_a_replay_after_an_attack_gives_the_same_revision() -> None:
     assert revisions == {MAX_RECOVERED_TERM + 1}
 
 
-@pytest.mark.long
 async def test_each_recovery_raises_the_revisions(tmp_path: Path) -> None:
     address = free_address()
     revisions = []

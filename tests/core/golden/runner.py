@@ -1,8 +1,8 @@
 """Runs golden scripts, which contain commands and their expected output in `datadriven` format.
 
-Each script uses its own cluster. `tests/core/golden/commands.py` has the commands. `make generate
-WHAT=golden` updates the expected output. Review each changed line before you commit it, because it
-could show a bug.
+Each script uses its own cluster. `tests/core/golden/commands.py` has the commands.
+`pytest tests/core/golden --rewrite-golden` updates the expected output. Review each changed line
+before you commit it, because it could show a bug.
 """
 
 from __future__ import annotations

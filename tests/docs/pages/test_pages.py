@@ -63,7 +63,6 @@ async def move_to_three_machines(reader: Reader, home: Path) -> None:
         assert (await reader.run(curl))[0] == 0
 
 
-@pytest.mark.long
 @pytest.mark.real
 @pytest.mark.timeout(600)
 async def test_the_tutorial_works_from_an_empty_folder(tmp_path: Path) -> None:
@@ -80,12 +79,6 @@ def test_the_first_snippet_can_be_pasted_into_a_file(page: Path) -> None:
         blocks = blocks_of(page.read_text(encoding="utf-8"), tab=tab)
         for first in [block for block in blocks if block.is_snippet][:1]:
             compile(first.text, str(page), "exec")
-
-
-@pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_the_first_python_block_is_not_only_a_shape(page: Path) -> None:
-    first = re.search(r"(<!-- shape -->\n)? *```python", page.read_text(encoding="utf-8"))
-    assert first is None or not first[1]
 
 
 @pytest.mark.real

@@ -122,7 +122,6 @@ async def test_a_restarted_node_receives_a_snapshot_with_the_same_state(tmp_path
         await cluster.quit()
 
 
-@pytest.mark.long
 async def test_a_quick_benchmark(tmp_path: Path) -> None:
     async with program(
         "-m", "benchmarks.engine.__main__", "--quick", "--dir", str(tmp_path)
@@ -134,7 +133,6 @@ async def test_a_quick_benchmark(tmp_path: Path) -> None:
     assert names_in(tmp_path) == []
 
 
-@pytest.mark.long
 async def test_startup_errors_are_reported_in_one_line(tmp_path: Path) -> None:
     raft, http = (f"127.0.0.1:{port}" for port in free_ports(2))
     with socket.create_server(("127.0.0.1", 0)) as server:

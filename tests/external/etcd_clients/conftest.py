@@ -1,4 +1,4 @@
-"""Unmodified etcd clients with a cluster of `raftify-cli serve`: `make test-external`."""
+"""Unmodified etcd clients with a cluster of `raftify-cli serve`: `make check-etcd`."""
 
 from __future__ import annotations
 
@@ -19,16 +19,8 @@ _TIMES = Table()
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--with-etcd", action="store_true", help="run each test with etcd, too")
     parser.addoption("--rounds", type=int, default=1, help="repeat each test")
-    parser.addoption("--with-kubernetes", action="store_true", help="run test_kubernetes.py, too")
-    parser.addoption("--with-perf", action="store_true", help="run `etcdctl check perf`, too")
     parser.addoption("--objects", type=int, default=5_000, help="ConfigMaps in Kubernetes")
     parser.addoption("--secrets-mb", type=int, default=100, help="MB of Secrets in Kubernetes")
-
-
-def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """The test with Kubernetes takes too long for CI."""
-    is_omitted = collection_path.name == "test_kubernetes.py" and not config.option.with_kubernetes
-    return is_omitted or None
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -146,9 +146,5 @@ async def test_lock_election_and_watch_continue(ctl: Etcdctl, servers: Servers, 
             assert await read(observer, 2) == elected
 
 
-async def test_check_perf_passes_with_a_small_load(
-    servers: Servers, pytestconfig: pytest.Config
-) -> None:
-    if not pytestconfig.option.with_perf:
-        pytest.skip("it needs two idle cores for a minute: add --with-perf")
+async def test_check_perf_passes_with_a_small_load(servers: Servers) -> None:
     assert (await Etcdctl(*servers.endpoints)("check perf --load=s")).endswith("PASS")

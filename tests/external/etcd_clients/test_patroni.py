@@ -110,7 +110,7 @@ def _user(name: str) -> dict[str, str]:
 @pytest.fixture
 async def databases(servers: Servers, tmp_path: Path) -> AsyncIterator[list[Database]]:
     """A primary and its replica."""
-    require(_PATRONI, "`make test-external WHAT=etcd_clients` installs it")
+    require(_PATRONI, "`make check-etcd` installs it")
     programs = Path(await run(require("pg_config", _INSTALL), "--bindir"))
     require(programs / "initdb", _INSTALL)
     nodes = [Database(tmp_path / name, programs, servers.gateways) for name in ("first", "second")]

@@ -1,4 +1,4 @@
-"""Adds the logs of the machines to the report of a failed test. CI does not keep their files."""
+"""Adds the logs of the machines to the report of a failed test."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ for d in opt var/lib etc; do mount --rbind $d /$d; done
 echo $pid
 exec "$@" >&2
 """
-# The lines of all logs together in the report of a failure. CI shows about 100 lines of a report.
+# The lines of all logs together in the report of a failure.
 _LOG_LINES = 42
 # The maximum number of characters of such a line.
 _LOG_WIDTH = 220

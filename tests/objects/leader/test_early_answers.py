@@ -24,6 +24,8 @@ from tests.support.states import (
     replicated,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def client_of(members: Members) -> AsyncIterator[SimulatedClient[Ledger]]:

@@ -68,6 +68,7 @@ async def distant_followers(members: Members) -> AsyncIterator[Scene]:
     await scene.client.client.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seconds", [0.001, DELAY, 10 * DELAY])
 @replicated(Bank)
 async def test_a_query_runs_once_and_during_its_round(members: Members, seconds: float) -> None:
@@ -84,6 +85,7 @@ async def test_a_query_runs_once_and_during_its_round(members: Members, seconds:
         assert len(scene.started) == 2
 
 
+@pytest.mark.slow
 @replicated(Bank)
 async def test_concurrent_queries_wait_for_their_round(members: Members) -> None:
     async with distant_followers(members) as scene:
@@ -95,6 +97,7 @@ async def test_concurrent_queries_wait_for_their_round(members: Members) -> None
         assert await reads == [1, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("account", "expected"), [("a", 2), ("new", 1)])
 @replicated(Bank)
 async def test_a_deposed_leader_drops_its_result_and_its_error(
@@ -118,6 +121,7 @@ async def test_a_deposed_leader_drops_its_result_and_its_error(
     assert "never retrieved" not in caplog.text
 
 
+@pytest.mark.slow
 @replicated(Bank)
 async def test_a_higher_read_index_repeats_the_query(members: Members) -> None:
     """The node's own read continues with the next leader, which has a newer state."""

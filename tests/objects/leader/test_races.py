@@ -64,6 +64,7 @@ async def test_a_deposed_leader_returns_no_exception(members: Members) -> None:
     assert await withdrawal == await balance(members) == 70
 
 
+@pytest.mark.slow
 @replicated(Ledger)
 async def test_an_entry_does_not_fit_the_replacement_of_its_base(
     members: Members, gate: Gate
@@ -161,6 +162,7 @@ async def test_a_rejected_entry_stores_no_result(members: Members, gate: Gate) -
     assert RUNS == ["deposit", "deposit"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("refusal", [QuotaExceeded, Overloaded, LeaderTransferring])
 @replicated(Ledger)
 async def test_the_log_refuses_an_entry_and_accepts_the_next_one(
@@ -198,6 +200,7 @@ async def test_the_log_refuses_an_entry_and_accepts_the_next_one(
     assert await members.call(leader, Ledger.deposit, 1) == await balance(members) == 1
 
 
+@pytest.mark.slow
 @replicated(Ledger)
 async def test_a_caller_cannot_propose_an_entry(members: Members) -> None:
     leader, follower, _ = await roles_with_sessions(members)
@@ -238,6 +241,7 @@ async def test_a_request_has_the_time_of_its_arrival(members: Members) -> None:
     assert await members.call(node, Ledger.has_expired)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("source", ["log", "snapshot"])
 @replicated(Ledger)
 async def test_a_result_survives_the_restart_of_all_members(members: Members, source: str) -> None:
@@ -264,6 +268,7 @@ async def test_a_result_survives_the_restart_of_all_members(members: Members, so
     await client.client.close()
 
 
+@pytest.mark.slow
 @replicated(Ledger)
 async def test_deletions_work_when_the_quota_is_reached(members: Members) -> None:
     await enable_quota(members)
@@ -296,6 +301,7 @@ async def test_deletions_work_when_the_quota_is_reached(members: Members) -> Non
     assert await session.call(1, Ledger.put, count, 100_000) == token
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("read", [Ledger.total, lambda ledger: ledger.balance])
 @replicated(Ledger)
 async def test_a_read_waits_for_the_store(members: Members, read: Any) -> None:

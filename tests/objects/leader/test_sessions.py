@@ -172,6 +172,7 @@ def test_a_flood_of_new_sessions_removes_no_used_session(
     assert isinstance(leader.add(leader.open(), 0)[0], int)
 
 
+@pytest.mark.slow
 def test_new_sessions_outlast_further_registrations(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a flood removes each new session of another program before its first request."""
     monkeypatch.setattr(sessions, "MAX_SESSIONS", 400)

@@ -221,6 +221,7 @@ async def test_a_renewal_that_hangs_leaves_time_for_another_one(site: Site) -> N
         assert not lease.lost.is_set()
 
 
+@pytest.mark.slow
 @both_kinds
 async def test_a_timeout_starts_a_renewal_although_another_one_hangs(site: Site) -> None:
     for delay in (0, 0.03, 0.05, 0.07, 0.09):

@@ -31,6 +31,7 @@ def _as_after_the_import() -> Iterator[None]:
     random.setstate(shared)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("place", ["plain instance", "MemoryCluster", "thread", "child"])
 def test_the_generators_of_the_commands_get_new_seeds(place: str, tmp_path: Path) -> None:
@@ -72,6 +73,7 @@ def test_a_node_seeds_the_shared_generator_only_if_a_command_uses_it(tmp_path: P
         assert node.call(SharedDice.draw) != FIRST
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_node_with_children_keeps_the_generators_of_the_program(tmp_path: Path) -> None:
     random.seed(42)

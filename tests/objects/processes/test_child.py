@@ -88,6 +88,7 @@ async def failure_between_two_commands(node: Node[Hazards], command: Any, *args:
     return str(error)
 
 
+@pytest.mark.slow
 async def test_a_new_child_does_not_repeat_random_values(node: Node[Hazards]) -> None:
     values = set()
     for _ in range(2):
@@ -97,6 +98,7 @@ async def test_a_new_child_does_not_repeat_random_values(node: Node[Hazards]) ->
     assert len(values) == 2
 
 
+@pytest.mark.slow
 async def test_a_command_that_holds_the_gil_fails_alone(
     node: Node[Hazards], caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -110,7 +112,7 @@ async def test_a_command_that_holds_the_gil_fails_alone(
     assert " in hold_gil" in caplog.text
 
 
-@pytest.mark.long  # the delays between the attempts take three seconds
+@pytest.mark.slow  # the delays between the attempts take three seconds
 async def test_timers_that_harm_their_process_become_dead_letters(
     node: Node[Hazards],
 ) -> None:
@@ -136,6 +138,7 @@ async def test_a_command_that_ends_its_process_fails_alone(
     assert (" in end" in caplog.text) == (how == "crash")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("victim", [0, 1], ids=["child", "template"])
 async def test_the_end_of_an_idle_process_fails_no_command(
     node: Node[Hazards], victim: int, monkeypatch: pytest.MonkeyPatch
@@ -212,7 +215,7 @@ async def test_a_bad_record_makes_the_member_rebuild_and_the_child_use_the_new_f
     assert await node.call(Hazards.process) == processes
 
 
-@pytest.mark.long  # the member reports the problem after three seconds
+@pytest.mark.slow  # the member reports the problem after three seconds
 async def test_a_child_without_descriptors_is_reported_and_continues_later(
     node: Node[Hazards],
 ) -> None:
@@ -278,6 +281,7 @@ async def test_a_new_child_waits_for_the_entries_of_the_last_one(
     assert (await first, await second, rejected) == (count + 1, count + 2, [])
 
 
+@pytest.mark.slow
 async def test_calls_without_a_template_cause_no_further_starts(
     node: Node[Hazards], monkeypatch: pytest.MonkeyPatch
 ) -> None:

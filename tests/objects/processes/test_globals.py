@@ -230,6 +230,7 @@ def test_decimal_settings_from_before_the_import_are_found(load: Import) -> None
     assert settings("") != settings("decimal.getcontext().prec = 5")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_node_does_not_start_with_a_setting_that_its_child_lacks(
     load: Import, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

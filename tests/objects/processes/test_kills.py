@@ -17,7 +17,7 @@ from tests.objects.processes.ledger import Ledger
 from tests.support.process_tree import descendants
 from tests.support.programs import needs_proc, wait_for_exit
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(300), needs_proc]
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300), needs_proc]
 
 ACCOUNTS = "abcdefgh"
 

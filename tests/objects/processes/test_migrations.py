@@ -31,6 +31,7 @@ def node_of(kind: type[State], address: str, directory: Path) -> Node[Any]:
     )
 
 
+@pytest.mark.slow
 async def test_each_template_reads_old_records_with_the_default_of_its_member(
     tmp_path: Path,
 ) -> None:

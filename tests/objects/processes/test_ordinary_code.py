@@ -37,6 +37,7 @@ async def crash_leader(cluster: Cluster) -> None:
     await cluster.start(leader)
 
 
+@pytest.mark.slow
 async def test_an_edited_command_changes_no_earlier_record(cluster: Cluster) -> None:
     call, orders = cluster.client.call, await cluster.agreed(Shop.all_orders)
     for customer, quantity in ("ann", 50), ("bob", 1):
@@ -51,6 +52,7 @@ async def test_an_edited_command_changes_no_earlier_record(cluster: Cluster) -> 
     assert await cluster.agreed(Shop.all_orders) == orders
 
 
+@pytest.mark.slow
 async def test_a_slow_release_and_its_rollback_stop_no_member(cluster: Cluster) -> None:
     call, orders = cluster.client.call, await cluster.agreed(Shop.all_orders)
     old = cluster.environments[0].get("MAX_QUANTITY", "100")
@@ -82,6 +84,7 @@ async def test_a_random_id_survives_a_restart(cluster: Cluster) -> None:
     assert await cluster.agreed(Shop.all_users) == {key: "ann"}
 
 
+@pytest.mark.slow
 async def test_an_os_error_fails_only_its_call(cluster: Cluster) -> None:
     for nanoseconds, error in (None, "PermissionError"), (1_700_000_000 * 10**9, "OSError|year"):
         with pytest.raises(CommandFailed, match=error):
@@ -90,6 +93,7 @@ async def test_an_os_error_fails_only_its_call(cluster: Cluster) -> None:
     assert await cluster.agreed(Shop.balances) == BALANCES
 
 
+@pytest.mark.slow
 async def test_a_loop_over_a_huge_argument_fails_only_its_call(cluster: Cluster) -> None:
     with pytest.raises(CommandFailed, match="time limit"):
         await cluster.client.call(Shop.add_interest, "ann", 10**15)
@@ -98,6 +102,7 @@ async def test_a_loop_over_a_huge_argument_fails_only_its_call(cluster: Cluster)
     assert await cluster.agreed(Shop.balances) == BALANCES
 
 
+@pytest.mark.slow
 async def test_a_subclass_fails_at_once_and_not_in_a_snapshot_or_join(cluster: Cluster) -> None:
     await cluster.client.call(Shop.stock, "pen", is_gift=False)
     with pytest.raises(CommandFailed, match=r"Shop\.items.*Gift"):
@@ -112,6 +117,7 @@ async def test_a_subclass_fails_at_once_and_not_in_a_snapshot_or_join(cluster: C
     await cluster.wait_for_voters()
 
 
+@pytest.mark.slow
 async def test_a_pydantic_model_is_stored_as_it_is(cluster: Cluster) -> None:
     stored = await cluster.client.call(Shop.pay, Payment(cents=200, card=SecretStr("4242")))
     assert (stored.cents, stored.card.get_secret_value()) == (200, "4242")

@@ -15,7 +15,7 @@ from raftify import EffectFailure, Table, command, context, effect, query
 from tests.objects.processes.cluster import MEMBERS, TIMEOUT, three_processes
 from tests.objects.processes.ledger import Ledger
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300)]
 
 KILLS = 3
 ORDERS_FOR_EACH_KILL = 20

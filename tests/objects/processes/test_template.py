@@ -29,6 +29,7 @@ pytestmark = [pytest.mark.real, needs_proc]
 SOURCE = Path(hazards.__file__).read_text()
 
 
+@pytest.mark.slow
 async def test_commands_keep_the_members_code_after_a_deploy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -132,6 +133,7 @@ def test_a_script_without_a_usual_main_guard_is_not_run_again(
         load_class({**class_reference(Hazards), "module": "__main__", "file": str(script)})
 
 
+@pytest.mark.slow
 async def test_a_module_that_starts_its_node_is_refused(tmp_path: Path) -> None:
     (tmp_path / "eager.py").write_text(SOURCE.replace('__name__ == "__main__"', "True"))
     async with program(
@@ -141,6 +143,7 @@ async def test_a_module_that_starts_its_node_is_refused(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 async def test_a_restart_ends_a_frozen_thread_and_a_child_ends_with_its_member(
     tmp_path: Path,
 ) -> None:

@@ -7,6 +7,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from importlib import import_module
 from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any
@@ -79,7 +80,7 @@ def edit(module: ModuleType, old: str, new: str) -> None:
 
 
 def with_ipython(module: ModuleType) -> Callable[[ModuleType], None]:
-    reloader = pytest.importorskip("IPython.extensions.autoreload").ModuleReloader()
+    reloader = import_module("IPython.extensions.autoreload").ModuleReloader()
     reloader.enabled = True
     reloader.check_all = False
     reloader.mark_module_reloadable(module.__name__)
@@ -92,6 +93,7 @@ def with_ipython(module: ModuleType) -> Callable[[ModuleType], None]:
     return reload
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("tool", "change"),
     [("method", "body"), *((tool, change) for tool in ("class", "IPython") for change in EDITS)],

@@ -310,6 +310,7 @@ def test_a_loop_over_a_dict_continues_after_an_undone_deletion(store: Store, len
     assert store.call(outer) == [*range(length)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("view", [iter, reversed, dict.values, dict.items])
 @pytest.mark.parametrize(
     "code", ["s.prices.update(dict.fromkeys(range(9, 99)))", "s.prices.pop(3)"]
@@ -336,17 +337,20 @@ def loop_over(shop: Shop, members: set[int], code: str) -> list[int]:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", ["v.add(5)", "v.update(range(200))", "v.clear()", "v.pop()"])
 def test_a_loop_over_a_set_continues_if_the_items_keep_their_order(store: Store, code: str) -> None:
     assert store.call(lambda s: loop_over(s, {0, 1, 2}, code)) == [0, 1, 2]
 
 
+@pytest.mark.slow
 def test_a_command_fails_if_a_rollback_moves_the_items_of_a_set_under_a_loop(store: Store) -> None:
     # In a larger hash table, 8 moves from the first position to the last one.
     with pytest.raises(CommandFailed, match="during a loop over it"):
         store.call(lambda s: loop_over(s, {8, 1, 2}, "v.update(range(200))"))
 
 
+@pytest.mark.slow
 def test_moved_keys_without_a_loop_need_few_searches(
     store: Store, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -14,6 +14,8 @@ from pydantic import BaseModel
 from raftify import State, Table, command, context
 from raftify.testing import Clock
 
+pytestmark = pytest.mark.slow
+
 #: The actions of a step. Frequent ones are repeated.
 ACTIONS = (
     *("get", "get", "part", "change", "change", "set", "delete", "scan", "range", "number"),
@@ -178,7 +180,7 @@ def outcome(seed: int, *, omits_failures: bool) -> list[object]:
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(150), pytest.param(range(150, 600), marks=pytest.mark.long)]
+    "seeds", [range(150), pytest.param(range(150, 600), marks=pytest.mark.release)]
 )
 def test_inner_commands_that_raise_have_no_effect(seeds: range) -> None:
     for seed in seeds:

@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-import pytest
-
 from tests.objects.upgrades.model_site import run_history
-
-pytestmark = pytest.mark.randomized
 
 
 def test_random_histories_of_releases_keep_the_data() -> None:

@@ -18,6 +18,8 @@ from raftify.objects.upgrades.passes import StepLimits
 from tests.objects.upgrades.rollouts import V1, V3, Store, has_no_rest, install, leader_in
 from tests.support.states import Members, replicated
 
+pytestmark = pytest.mark.slow
+
 #: A member reports a problem for up to a second after its end. This is virtual time.
 _CHECK_SECONDS = 1.2
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Any
 
 import pydantic
+import pytest
 from hypothesis import HealthCheck, assume, given, settings
 from hypothesis import strategies as st
 
@@ -25,6 +26,8 @@ from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.methods import split_call
 from tests.objects.values.calls import taking
 from tests.support.values.generated import LEAVES, Hint, Source, hints
+
+pytestmark = pytest.mark.slow
 
 FACTOR = int(os.environ.get("ROUND_TRIP_FACTOR", "1"))
 EXAMPLES = settings(

@@ -121,6 +121,7 @@ def test_each_type_without_parts_returns_exactly(hint: Hint, data: st.DataObject
     check_valid_values(hint, data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", FORMS)
 @examples(6)
 @given(st.data())
@@ -128,18 +129,21 @@ def test_each_form_returns_exactly(form: str, data: st.DataObject) -> None:
     check_valid_values(data.draw(hints(form, depth=1)), data)
 
 
+@pytest.mark.slow
 @examples(30)
 @given(hints("union"), st.data())
 def test_a_union_returns_the_member_that_was_stored(hint: Hint, data: st.DataObject) -> None:
     check_valid_values(hint, data)
 
 
+@pytest.mark.slow
 @examples(20)
 @given(hints(depth=3), st.data())
 def test_nested_forms_return_exactly(hint: Hint, data: st.DataObject) -> None:
     check_valid_values(hint, data)
 
 
+@pytest.mark.slow
 @examples(40)
 @given(hints(depth=1), st.data())
 def test_a_similar_value_returns_exactly_or_is_refused(hint: Hint, data: st.DataObject) -> None:
@@ -195,6 +199,7 @@ def in_any_zone(bound: Any, draw: Callable[[Any], Any]) -> Any:
     return bound.astimezone(draw(ZONES)) if isinstance(bound, datetime) else bound
 
 
+@pytest.mark.slow
 @examples(40)
 @given(KEYS, st.data())
 def test_a_table_has_the_order_of_sorted(key: Hint, data: st.DataObject) -> None:

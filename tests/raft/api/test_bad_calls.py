@@ -28,6 +28,7 @@ from raftify.errors import ConfigError
 from raftify.raft.api.wait import Wait
 from raftify.raft.config import TlsConfig
 from raftify.raft.storage import ArchiveReader, LogReader
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.raft.api import bad_calls
 from tests.raft.api.bad_calls import (
     CLIENT,
@@ -92,6 +93,7 @@ def test_the_table_lists_all_calls_and_arguments(kind: type, table: bad_calls.Ta
     }
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("which", [0, 1], ids=["leader", "follower"])
 async def test_methods_of_raft(which: int) -> None:
@@ -128,9 +130,6 @@ async def test_functions_without_a_node(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    rocksdb = pytest.importorskip(
-        "raftify.raft.storage.rocksdb", reason="needs raftify-py[rocksdb]"
-    )
     functions: dict[str, Callable[..., Any]] = {
         "create_client": create_client,
         "ArchiveReader": ArchiveReader,
@@ -139,7 +138,7 @@ async def test_functions_without_a_node(
         "Config.load": Config.load,
         "LmdbStorage.create": LmdbStorage.create,
         "LogReader.open": LogReader.open,
-        "RocksDbStorage.create": rocksdb.RocksDbStorage.create,
+        "RocksDbStorage.create": RocksDbStorage.create,
     }
     assert sorted(parameters(functions[name])) == sorted(FUNCTIONS[name])
     assert "\n".join(await find_accepted_values(functions[name], name, FUNCTIONS[name])) == ""

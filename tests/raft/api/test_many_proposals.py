@@ -15,6 +15,7 @@ from tests.support.simulation import simulated
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("on_leader", [True, False])
 async def test_each_proposal_has_its_own_result(tmp_path: Path, on_leader: bool) -> None:
     async with LocalCluster(tmp_path, max_proposal_bytes=1000) as cluster:
@@ -51,6 +52,7 @@ async def test_nothing_is_proposed_if_one_argument_is_invalid(node: LocalNode) -
     assert await node.raft.propose(b"e1") == b"e1:1"
 
 
+@pytest.mark.slow
 async def test_without_a_leader_each_result_is_no_leader(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         _, follower = await cluster.leader_and_follower()
@@ -74,6 +76,7 @@ async def test_propose_nowait(node: LocalNode) -> None:
         node.raft.propose_nowait(7)  # type: ignore[arg-type]
 
 
+@pytest.mark.slow
 async def test_ignored_failures_of_propose_nowait_are_logged(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

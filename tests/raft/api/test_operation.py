@@ -11,7 +11,7 @@ from raftify.errors import ConfigError, DeadlineExceeded, NotLeader, QueryFailed
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 class TallyWithAsyncQuery(Tally):

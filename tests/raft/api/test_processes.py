@@ -31,6 +31,7 @@ async def run(function: str, argument: object) -> dict[str, str]:
     return dict(line.split(": ", 1) for line in lines)
 
 
+@pytest.mark.slow
 async def test_one_client_in_several_calls_of_asyncio_run(node: LocalNode) -> None:
     """The second call failed or waited forever. gRPC must not log exceptions either."""
     assert await run("many_runs", node.address) == {"results": "20"}
@@ -58,6 +59,7 @@ async def test_clients_after_a_fork(tmp_path: Path) -> None:
     assert results["exit code"] == "0"
 
 
+@pytest.mark.slow
 @needs_fork
 async def test_a_node_after_a_fork_and_in_a_program_with_child_processes(tmp_path: Path) -> None:
     """A forked process waited forever. Up to a quarter of the other child processes crashed."""
@@ -107,5 +109,6 @@ assert os.wait()[1] == 0
 """
 
 
+@pytest.mark.slow
 def test_a_forked_process_cannot_use_the_numbers_of_a_session() -> None:
     subprocess.run([sys.executable, "-c", FORKED_SESSION], check=True)

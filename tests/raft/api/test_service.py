@@ -414,6 +414,7 @@ async def test_the_leader_knows_the_versions_and_prefers_its_own(
     assert await cluster.leader() is same
 
 
+@pytest.mark.slow
 @simulated(machine=Journal, tick_interval=1)
 async def test_an_idle_stream_stays_open(cluster: SimulatedCluster) -> None:
     services, leader = serve_all(cluster), await cluster.leader()

@@ -165,6 +165,7 @@ async def test_an_attempt_that_the_node_ends_before_the_deadline_is_the_last_one
     assert len(attempts) == 1
 
 
+@pytest.mark.slow
 @simulated()
 async def test_only_a_request_that_was_not_sent_is_rejected(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()

@@ -27,7 +27,7 @@ from tests.support.ports import free_address
 from tests.support.processes import ProcessCluster
 from tests.support.simulation import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 def client_of(address: str, config: Config | None = None) -> RaftServiceClient:

@@ -33,6 +33,7 @@ async def second_cluster(first: SimulatedCluster[Tally]) -> SimulatedCluster[Tal
     return second
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_client_writes_to_one_of_two_clusters(a: SimulatedCluster[Tally]) -> None:
     """Its addresses lead to both. It stays at the first one, also when that has no leader."""
@@ -58,6 +59,7 @@ async def test_a_client_writes_to_one_of_two_clusters(a: SimulatedCluster[Tally]
     await stop_all(b)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", ["metrics", "read_state", "make_snapshot"])
 @simulated()
 async def test_any_first_call_selects_the_cluster(a: SimulatedCluster[Tally], first: str) -> None:
@@ -110,6 +112,7 @@ async def test_a_client_follows_a_recovered_cluster(cluster: SimulatedCluster[Ta
         assert tally(cluster.nodes[2]).order == ["before", "after"]
 
 
+@pytest.mark.slow
 @simulated(invariants=False)
 async def test_a_client_stays_in_its_cluster_if_the_recovery_was_a_mistake(
     cluster: SimulatedCluster[Tally],
@@ -224,6 +227,7 @@ async def test_a_client_does_not_follow_while_its_cluster_has_a_leader() -> None
         assert cluster.nodes[3].applied == [b"3"]
 
 
+@pytest.mark.slow
 @simulated(invariants=False)
 async def test_a_client_does_not_follow_during_an_election(
     cluster: SimulatedCluster[Tally],

@@ -154,6 +154,7 @@ async def test_initialize_is_sent_to_the_first_address() -> None:
     assert cluster.calls("initialize") == [0, 2, 0]
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_creating_and_changing_a_real_cluster(tmp_path: Path) -> None:
     """All changes are made by a client."""

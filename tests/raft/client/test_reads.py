@@ -83,6 +83,7 @@ async def test_a_read_waits_for_a_running_round_but_does_not_use_it(
         await first
 
 
+@pytest.mark.slow
 @simulated(machine=Counting)
 async def test_clients_spread_their_reads_over_all_members(
     cluster: SimulatedCluster[Counting],

@@ -52,6 +52,7 @@ async def test_a_client_that_reaches_only_a_follower(cluster: SimulatedCluster[T
         assert tally(await cluster.leader()).order[-1] == "four"
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_client_uses_the_leader_itself_when_it_can(
     cluster: SimulatedCluster[Tally],

@@ -104,6 +104,7 @@ def test_a_client_can_be_created_without_an_event_loop() -> None:
     scenario()
 
 
+@pytest.mark.slow
 def test_a_client_works_after_an_event_loop_that_did_not_cancel_its_tasks() -> None:
     cluster = FakeCluster(1)
     client = cluster.client()

@@ -13,7 +13,7 @@ from raftify.raft.client import create_client
 from tests.support.machines import Tally
 from tests.support.processes import ProcessCluster
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.release, pytest.mark.real, pytest.mark.timeout(180)]
 
 
 class Blocking(Tally):

@@ -32,7 +32,7 @@ def limit_files(node: NodeProcess, *, free: int) -> None:
     resource.prlimit(pid, resource.RLIMIT_NOFILE, (limit if free else 3, hard))
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_snapshots_fail_without_free_descriptors_and_the_node_continues(
     tmp_path: Path,
 ) -> None:

@@ -13,7 +13,7 @@ from tests.support.local_cluster import LocalCluster, LocalNode, make_config
 from tests.support.machines import PlainTally
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 class SlowPlain(PlainTally):

@@ -42,6 +42,7 @@ class Gated(Tally):
         return result
 
 
+@pytest.mark.slow
 async def test_pending_calls_fail_when_the_node_stops(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, Gated) as cluster:
         node = await cluster.bootstrap()

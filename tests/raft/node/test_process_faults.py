@@ -18,7 +18,7 @@ from raftify.raft.client import create_client
 from tests.support.processes import NodeProcess, ProcessCluster, check_writes, write_while
 from tests.support.storage.small_disk import small_disk
 
-pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.slow, pytest.mark.real, pytest.mark.timeout(180)]
 
 MIB = 1 << 20
 
@@ -46,8 +46,7 @@ async def watch_memory(nodes: list[NodeProcess], growth: dict[int, int]) -> None
 @pytest.mark.parametrize(
     ("machine", "size", "copies"), [("BigStream", 300 * MIB, 0), ("BigBytes", 100 * MIB, 3)]
 )
-@pytest.mark.long
-@pytest.mark.alone
+@pytest.mark.release
 async def test_a_snapshot_of_300_megabytes(
     tmp_path: Path, machine: str, size: int, copies: int
 ) -> None:

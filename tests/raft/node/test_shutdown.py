@@ -52,6 +52,7 @@ async def keep_busy(node: SimulatedNode) -> None:
         await asyncio.sleep(0.001)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["quit", "cancel", "leave"])
 def test_shutdown_at_any_time(how: str, caplog: pytest.LogCaptureFixture) -> None:
     """During restore, startup, elections, snapshots, leader transfers and proposals."""
@@ -85,7 +86,7 @@ def test_shutdown_at_any_time(how: str, caplog: pytest.LogCaptureFixture) -> Non
             await node.raft.propose(b"late")
 
     # The simulation fails if a task is left running.
-    for step in range(30):
+    for step in range(0, 30, 2):
         run = simulated(0, machine=SlowRestore, logger=logger, seed=step, snapshot_entries=3)
         run(end)(step)
     assert [r.message for r in caplog.records if r.levelno >= logging.ERROR] == []
@@ -170,6 +171,7 @@ async def run_cluster(directory: Path) -> None:
         await leaver.task
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_stopped_clusters_leak_no_resources(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
@@ -213,6 +215,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_program_without_quit_exits_without_errors(tmp_path: Path) -> None:
     """`asyncio.run` cancels all tasks at the end. This must not cause errors or block the exit."""

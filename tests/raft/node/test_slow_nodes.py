@@ -24,6 +24,8 @@ from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.machines import Tally
 from tests.support.simulation import simulated, tally
 
+pytestmark = pytest.mark.slow
+
 
 class Slow(Tally):
     """Its methods take `seconds`, which is shared by all nodes of a test."""
@@ -144,7 +146,7 @@ async def propose_many(
 
 
 @pytest.mark.parametrize("leads", [True, False])
-@pytest.mark.parametrize("count", [5_000, pytest.param(20_000, marks=pytest.mark.long)])
+@pytest.mark.parametrize("count", [5_000, pytest.param(20_000, marks=pytest.mark.release)])
 @simulated()
 async def test_many_concurrent_proposals(
     cluster: SimulatedCluster, leads: bool, count: int

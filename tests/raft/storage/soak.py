@@ -1,4 +1,4 @@
-"""Tests log storage with crashes and disk errors: `python -m tests.raft.storage.soak 100`.
+"""Tests log storage with crashes and disk errors: `python -m tests.raft.storage.soak`.
 
 For each seed, the program kills a process at system calls, simulates power failures at page writes,
 damages files in all supported ways, and runs a simulated disk with all faults. Each part runs in
@@ -36,8 +36,8 @@ def commands(directory: str, seed: int) -> Iterator[list[str]]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.raft.storage.soak", description=__doc__)
-    parser.add_argument("seeds", type=count, nargs="?", default=20, help="how many")
-    parser.add_argument("first", type=natural, nargs="?", default=0, help="the first seed")
+    parser.add_argument("--seeds", type=count, default=20, help="how many")
+    parser.add_argument("--first", type=natural, default=0, help="the first seed")
     arguments = parser.parse_args()
     failed = []
     for seed in range(arguments.first, arguments.first + arguments.seeds):

@@ -19,6 +19,7 @@ from raftify.raft.storage.memory import MemStorage
 from raftify.raft.storage.records.directory import has_log_set_aside, set_aside_log
 from raftify.raft.storage.records.origin import OriginFile
 from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from raftify.testing.simulation.disk.disk import SimulatedDisk
 from raftify.testing.simulation.disk.files import ProcessIsDead
 from tests.raft.storage.making import IDENTITY, MEMBERS, fill
@@ -28,17 +29,10 @@ def _lmdb(path: Path) -> StableStorage:
     return LmdbStorage.create(path)
 
 
-def _rocksdb(path: Path) -> StableStorage:
-    pytest.importorskip("rocksdict")
-    from raftify.raft.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - an extra
-
-    return RocksDbStorage.create(path)
-
-
 Open = Callable[[Path], StableStorage]
 
 
-@pytest.fixture(params=[_lmdb, _rocksdb], ids=["lmdb", "rocksdb"])
+@pytest.fixture(params=[_lmdb, RocksDbStorage.create], ids=["lmdb", "rocksdb"])
 def open_store(request: pytest.FixtureRequest) -> Open:
     function: Open = request.param
     return function

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import importlib.util
 import os
 import shutil
 import sys
@@ -16,6 +15,7 @@ from raftify.errors import StorageError
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.storage.lmdb.storage import LmdbStorage
 from raftify.raft.storage.memory import MemStorage
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.raft.storage.making import IDENTITY, MEMBERS
 from tests.support.storage.other_programs import delete, replace_by_copy, truncate
 
@@ -24,21 +24,9 @@ pytestmark = pytest.mark.skipif(
 )
 
 
-def _lmdb(path: Path) -> StableStorage:
-    return LmdbStorage.create(path)
-
-
-def _rocksdb(path: Path) -> StableStorage:
-    from raftify.raft.storage.rocksdb.storage import RocksDbStorage  # noqa: PLC0415 - an extra
-
-    return RocksDbStorage.create(path)
-
-
-@pytest.fixture(params=[_lmdb, _rocksdb], ids=["lmdb", "rocksdb"])
+@pytest.fixture(params=[LmdbStorage.create, RocksDbStorage.create], ids=["lmdb", "rocksdb"])
 def create(request: pytest.FixtureRequest) -> Callable[[Path], StableStorage]:
     make: Callable[[Path], StableStorage] = request.param
-    if make is _rocksdb and importlib.util.find_spec("rocksdict") is None:
-        pytest.skip("without the extra rocksdb")
     return make
 
 
@@ -110,7 +98,7 @@ def test_replaced_directory_is_detected(check: Callable[[], None], tmp_path: Pat
 def test_a_single_lost_file_is_detected(
     tmp_path: Path, name: str, harm: Callable[[Path], None]
 ) -> None:
-    storage = _lmdb(tmp_path)
+    storage = LmdbStorage.create(tmp_path)
     check = storage.directory_check()
     assert check is not None
     check()

@@ -30,8 +30,6 @@ def contents(top: Path) -> dict[Path, tuple[int, bytes]]:
 def test_no_file_is_opened_through_a_link(
     tmp_path: Path, backend: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    if backend == "rocksdb":
-        pytest.importorskip("rocksdict")
     data, archive, other = (tmp_path / name for name in ("data", "archive", "other"))
     for path in (data, archive, other):  # these can be links
         path.with_suffix(".real").mkdir()

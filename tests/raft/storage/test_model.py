@@ -15,7 +15,10 @@ from raftify.core.types import Entry, HardState, SnapshotMetadata
 from raftify.errors import Compacted, Unavailable
 from raftify.raft.config import Config
 from raftify.raft.storage import LmdbStorage, LogReader, MemStorage, StableStorage, WriteBatch
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
+
+pytestmark = pytest.mark.slow
 
 
 class StorageMachine(RuleBasedStateMachine):
@@ -174,10 +177,7 @@ class RocksDbMachine(StorageMachine):
         super().__init__()
 
     def make(self) -> StableStorage:
-        rocksdb = pytest.importorskip(
-            "raftify.raft.storage.rocksdb", reason="needs raftify-py[rocksdb]"
-        )
-        storage: StableStorage = rocksdb.RocksDbStorage.create(
+        storage: StableStorage = RocksDbStorage.create(
             self.directory.name, Config(entry_cache_bytes=8_000)
         )
         return storage

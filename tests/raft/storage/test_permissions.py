@@ -12,6 +12,7 @@ import pytest
 from raftify import Config, LmdbStorage
 from raftify.raft.node.snapshots.manager import open_archive
 from raftify.raft.storage.records.directory import set_aside_log
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.raft.storage.making import fill, make_entries
 
 
@@ -37,10 +38,7 @@ def expose(top: Path) -> None:
 
 @pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
 def test_new_and_old_files_are_private(tmp_path: Path, backend: str) -> None:
-    create = LmdbStorage.create
-    if backend == "rocksdb":
-        pytest.importorskip("rocksdict")
-        create = pytest.importorskip("raftify.raft.storage.rocksdb").RocksDbStorage.create
+    create = RocksDbStorage.create if backend == "rocksdb" else LmdbStorage.create
     path = tmp_path / "data"
     config = Config(archive_compacted_logs=True, compacted_log_dir=tmp_path / "archive")
     with closing(create(path, config)) as storage:

@@ -94,6 +94,7 @@ async def test_a_peer_that_connects_is_reached_without_delay(
     assert [m.index for m in two.node.received] == [7]
 
 
+@pytest.mark.slow
 async def test_attempts_without_a_response_use_no_memory() -> None:
     """gRPC never frees a cancelled wait for the state of a channel."""
 

@@ -240,6 +240,7 @@ def test_the_table_has_every_rpc() -> None:
     assert all("empty" in rows for rows in REQUESTS.values())
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_invalid_requests_are_rejected() -> None:
     """All requests are sent to one node, which continues to work."""

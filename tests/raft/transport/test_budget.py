@@ -282,6 +282,7 @@ async def test_streams_that_waited_build_only_the_responses_that_have_room() -> 
     counted.close()
 
 
+@pytest.mark.slow
 def test_free_memory_frees_old_cycles() -> None:
     cycle = asyncio.Event()
     vars(cycle)["itself"], reference = cycle, weakref.ref(cycle)
@@ -291,6 +292,7 @@ def test_free_memory_frees_old_cycles() -> None:
     assert reference() is None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("error", [OSError, TypeError], ids=["static musl", "Windows"])
 def test_free_memory_needs_no_c_library(monkeypatch: pytest.MonkeyPatch, error: type) -> None:
     monkeypatch.setattr("ctypes.CDLL", load := Mock(side_effect=error))
@@ -298,6 +300,7 @@ def test_free_memory_needs_no_c_library(monkeypatch: pytest.MonkeyPatch, error: 
     load.assert_called_once()
 
 
+@pytest.mark.slow
 async def test_many_large_calls_of_a_reading_client_succeed(
     one: Running, remote: RemoteNode
 ) -> None:

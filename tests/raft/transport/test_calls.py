@@ -337,8 +337,8 @@ class TestErrors:
 
 class TestDeadlines:
     async def test_the_timeout_is_sent_to_the_node(self, one: Running, remote: RemoteNode) -> None:
-        await remote.read_index(timeout=3)
-        assert 2.5 < one.node.timeouts[0] < 3
+        await remote.read_index(timeout=60)
+        assert 50 < one.node.timeouts[0] < 60
 
     async def test_without_a_timeout_the_node_uses_its_default(self, one: Running) -> None:
         await _raw_call(one, "ReadIndex", b"")

@@ -19,6 +19,8 @@ from raftify.raft.transport.grpc_transport import GrpcTransport
 from tests.raft.transport.fakes import LOGGER, PATIENCE, FakeNode, Machines, message
 from tests.support.ports import free_port
 
+pytestmark = pytest.mark.slow
+
 
 class _ReportingNode(FakeNode):
     """Sends the index of each received message to another process."""

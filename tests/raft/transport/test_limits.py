@@ -188,6 +188,7 @@ class TestCallsOfClients:
             assert isinstance(await rejection(call), MalformedMessage)
         assert one.node.timeouts == []
 
+    @pytest.mark.slow
     async def test_unread_results_stop_further_proposals(self, machines: Machines) -> None:
         """Otherwise the results for a client that does not read would fill the memory."""
         one = await machines.start(1)
@@ -328,6 +329,7 @@ class TestConnections:
         assert await remote.read_index(timeout=5) == 77
         await remote.close()
 
+    @pytest.mark.slow
     async def test_a_connection_without_ping_responses_is_closed(self, machines: Machines) -> None:
         one = await machines.start(1)
         host, _, port = one.address.rpartition(":")

@@ -152,6 +152,7 @@ async def test_a_slow_peer_fills_the_send_queue(machines: Machines) -> None:
     assert indexes == sorted(indexes)
 
 
+@pytest.mark.slow
 async def test_an_append_of_20_megabytes(machines: Machines) -> None:
     """The default limit of gRPC, 4 MB, would stop a cluster (swarmkit#2374, dgraph#396)."""
     config = Config(max_grpc_message_bytes=32 << 20)
@@ -184,7 +185,7 @@ async def test_a_message_beyond_the_limit_is_dropped_and_reported(
     assert caplog.text.count("max_grpc_message_bytes") == 1
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_the_largest_append_of_the_core(
     machines: Machines,
 ) -> None:
@@ -346,6 +347,7 @@ class TestRejections:
         assert isinstance(one.node.rejections[0][1], NodeRemoved)
         assert [m.index for m in two.node.received] == [1]
 
+    @pytest.mark.slow
     async def test_each_rejection_is_reported_and_the_connection_is_retried(
         self, machines: Machines, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -142,8 +142,8 @@ async def test_a_result_that_is_not_bytes_fails_alone(one: Running, remote: Remo
 
 
 async def test_the_timeout_is_sent(one: Running, remote: RemoteNode) -> None:
-    await remote.propose(b"x", timeout=3)
-    assert 2.5 < one.node.timeouts[0] <= 3.01
+    await remote.propose(b"x", timeout=60)
+    assert 50 < one.node.timeouts[0] <= 60.01
 
 
 class TestConnectionLoss:

@@ -430,6 +430,7 @@ class _Zeros(io.RawIOBase):
         return count
 
 
+@pytest.mark.release
 async def test_300_megabytes_are_sent_with_little_memory(
     machines: Machines, tmp_path: Path
 ) -> None:

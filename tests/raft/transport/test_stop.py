@@ -45,6 +45,7 @@ async def start(node_id: int, node: FakeNode | None = None) -> Running:
     return Running(node, transport, port)
 
 
+@pytest.mark.slow
 async def test_stopping_during_all_kinds_of_calls(
     caplog: pytest.LogCaptureFixture, tmp_path: object
 ) -> None:
@@ -185,6 +186,7 @@ async def test_a_failed_sender_is_logged_and_restarted(
     assert [m.index for m in two.node.received] == [1, 3]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["stop", "nodes-first", "cancelled", "forgotten"])
 def test_a_program_that_exits_during_calls_prints_nothing(how: str) -> None:
     """This includes messages at the exit of the interpreter, which need a separate process."""

@@ -89,6 +89,7 @@ class TestRoundTrips:
         assert decoded == entry
         assert decoded.encoded == entry.encoded, "the encoded bytes are cached"
 
+    @pytest.mark.slow
     @given(messages)
     def test_messages(self, message: Message) -> None:
         assert codec.message_from_wire(codec.message_to_wire(message)) == message
@@ -117,6 +118,7 @@ class TestRoundTrips:
     def test_conf_changes(self, change: ConfChangeV2) -> None:
         assert codec.conf_change_from_wire(codec.conf_change_to_wire(change)) == change
 
+    @pytest.mark.slow
     @given(st.lists(messages, max_size=5))
     def test_batches(self, batch: list[Message]) -> None:
         packed = framing.pack_batch(batch)
@@ -124,6 +126,7 @@ class TestRoundTrips:
         separately_encoded = pb.MessageBatch(messages=[codec.message_to_wire(m) for m in batch])
         assert pb.MessageBatch.FromString(packed).messages == separately_encoded.messages
 
+    @pytest.mark.slow
     @given(messages)
     def test_message_size_is_an_upper_bound(self, message: Message) -> None:
         """The sender limits batches by this size. A larger batch would end the gRPC stream."""
@@ -144,6 +147,7 @@ class TestRoundTrips:
 
 
 class TestRawAndTypedMessages:
+    @pytest.mark.slow
     @given(messages)
     def test_raw_and_typed_messages_have_the_same_encoding(self, message: Message) -> None:
         raw = codec.message_to_wire(message).SerializeToString(deterministic=True)

@@ -77,6 +77,7 @@ def replaced(value: Any, other: object) -> Iterator[object]:
         yield from (value | {key: new} for key in value for new in replaced(value[key], other))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("other", [None, -1, 2**64 - 1, "\x1b\ud800", [[]], {"x": {}}], ids=ascii)
 def test_each_accepted_report_can_be_printed(other: object) -> None:
     out = io.StringIO()

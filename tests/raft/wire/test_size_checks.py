@@ -66,6 +66,7 @@ def test_many_small_entries_are_accepted() -> None:
     assert len(unpack_batch(packed)[0].entries) == 5_000
 
 
+@pytest.mark.release
 def test_a_large_invalid_batch_is_rejected_quickly() -> None:
     """Counting all fields blocked the event loop for 0.7 s in each of many threads."""
     batches = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from importlib import resources
+from importlib import import_module, resources
 from itertools import permutations
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from google.protobuf.descriptor import FileDescriptor
 from raftify.coordination.etcd import etcd_pb2
 from raftify.raft.wire import eraftpb_pb2, raft_service_pb2, raft_service_pb2_grpc
 
-protoc = pytest.importorskip("grpc_tools.protoc")
+protoc = import_module("grpc_tools.protoc")
 
 ROOT = Path(__file__).parents[3]
 MODULES = {module.DESCRIPTOR.name: module for module in (eraftpb_pb2, raft_service_pb2, etcd_pb2)}
@@ -163,6 +163,7 @@ for step in sys.argv[1:]:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("steps", [*permutations(["add_foreign_definitions", "import_raftify"])])
 def test_a_program_can_have_its_own_definitions_of_raft_and_etcd(steps: tuple[str, ...]) -> None:

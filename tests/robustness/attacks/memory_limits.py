@@ -20,7 +20,7 @@ SETTINGS: Final[dict[str, Any]] = {
     "tick_interval": 0.1,
     "max_client_calls": 40,
     "entry_cache_bytes": 8 * MIB,
-    # Shorter than the time for which `make soak` keeps incomplete snapshots open.
+    # Shorter than the time for which `make check-attacks` keeps incomplete snapshots open.
     "snapshot_timeout": 60.0,
 }
 CONFIG: Final = Config(**SETTINGS)

@@ -396,6 +396,7 @@ async def test_an_undecodable_proposal_fails_only_its_request(cluster: Cluster) 
                 assert await connection.call("Propose", pb.ProposeRequest(data=data)) is RejectEntry
 
 
+@pytest.mark.release
 @pytest.mark.timeout(60 + 5 * ROUNDS)
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="measures by /proc")
 async def test_repeated_attacks_use_constant_memory(cluster: Cluster) -> None:

@@ -28,8 +28,7 @@ def test_the_formula_has_the_default_settings() -> None:
 
 
 @pytest.mark.real
-@pytest.mark.long
-@pytest.mark.alone
+@pytest.mark.release
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="measures by /proc")
 async def test_a_client_cannot_exceed_the_documented_memory(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ from tests.robustness.state_machine import FOR_ANOTHER_CLUSTER, Sink
 from tests.support.attacks.target import Attack
 
 
+@pytest.mark.release
 @pytest.mark.real
 @pytest.mark.timeout(400)
 @pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="measures by /proc")
@@ -27,14 +28,13 @@ from tests.support.attacks.target import Attack
     ],
     ids=["content", "weight"],
 )
-@pytest.mark.long
 async def test_cluster_withstands_all_attacks(
     attacks: tuple[Attack, ...], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # With this setting, the nodes are new interpreters. The memory limits were not made for forks.
     monkeypatch.setenv("PYTHONHASHSEED", "random")
     random = Random(4)
-    # Twice the limit of `make soak`, because the machine also runs other tests. A delay below this
+    # Twice the limit of `make check-attacks`, which measures the delays. A delay below this
     # limit must cause no election either, so it is also the election timeout of ten ticks.
     limit = 2 * ELECTION_TIMEOUT
     cluster = attacked_cluster(tmp_path, worst_write=limit, hold=1, tick_interval=limit / 10)

@@ -10,7 +10,6 @@ from tests.robustness.bit_flips.flips import Result
 from tests.robustness.bit_flips.survey import failures, survey
 
 
-@pytest.mark.long
 @pytest.mark.real
 async def test_no_flipped_bit_gives_wrong_data(tmp_path: Path) -> None:
     results = await survey(tmp_path, seed=1, stopped=100, running=0, real=1)

@@ -11,8 +11,7 @@ from tests.support.programs import needs_proc
 
 
 @needs_proc
-@pytest.mark.long
-@pytest.mark.alone
+@pytest.mark.release
 @pytest.mark.real
 async def test_an_effect_whose_process_is_killed_fails_alone(tmp_path: Path) -> None:
     """It runs alone: the members have the default election timeout, and all checks get 3 s."""

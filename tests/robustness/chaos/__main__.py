@@ -1,4 +1,4 @@
-"""Chaos tests: real processes with real faults. Run `make soak KIND=chaos`.
+"""Chaos tests: real processes with real faults. Run `make chaos`.
 
 The program starts clusters of three and five nodes. Each node is a process with LMDB and gRPC.
 Clients write and read continuously while one fault follows the other. Then the workers and lock

@@ -109,9 +109,8 @@ def test_report_contains_errors() -> None:
 @pytest.mark.real
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("network", ["namespaces", "proxy"])
-@pytest.mark.long
 def test_short_run_passes(network: str, tmp_path: Path) -> None:
-    """Kills and one-way partitions of three nodes. `make soak KIND=chaos` runs all faults."""
+    """Kills and one-way partitions of three nodes. `make chaos` runs all faults."""
     command = [sys.executable, "-m", "tests.robustness.chaos", "--sizes", "3", "--cycles", "1"]
     command += ["--network", network, "--only", "kill all,one-way", "--results", str(tmp_path)]
     result = subprocess.run(

@@ -1,4 +1,4 @@
-"""Runs the fuzz targets with coverage guidance: `make soak KIND=fuzz`.
+"""Runs the fuzz targets with coverage guidance: `make fuzz`.
 
 Each target gets a process, because libFuzzer ends it. The inputs that reached new code stay in the
 corpus directory, so a later run continues. A failing input is written to that directory, too.

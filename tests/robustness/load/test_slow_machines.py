@@ -31,8 +31,8 @@ async def throttle(process: Process) -> None:
         await asyncio.sleep(STEP)
 
 
+@pytest.mark.release
 @needs_proc
-@pytest.mark.long
 @pytest.mark.timeout(400)
 async def test_a_cluster_with_tls_forms_and_restarts_with_a_twentieth_of_a_core(
     tmp_path: Path,

@@ -26,8 +26,6 @@ from tests.robustness.simulation.checkers import TermBoundProposalChecker
 from tests.robustness.simulation.full_run import run_seed
 from tests.support.core.views import FakeNode
 
-pytestmark = pytest.mark.randomized
-
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
@@ -128,6 +126,7 @@ def leader_task_starts_on_followers(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LeaderTask, "_leads", lambda self, term: self._node.state.term == term)
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("patch", "message"),
     [
@@ -146,7 +145,6 @@ def leader_task_starts_on_followers(patch: pytest.MonkeyPatch) -> None:
         (leader_task_starts_on_followers, "starts (its|a second) task for term"),
     ],
 )
-@pytest.mark.long
 def test_broken_api_is_found(monkeypatch: pytest.MonkeyPatch, patch: Patch, message: str) -> None:
     patch(monkeypatch)
     with pytest.raises((SimulationFailed, InvariantFailure), match=message):

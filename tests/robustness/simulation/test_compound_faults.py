@@ -7,8 +7,6 @@ from collections import Counter
 from contextlib import suppress
 from random import Random
 
-import pytest
-
 from raftify.core.types import Message, MessageType, Role
 from raftify.raft.config import Config
 from raftify.testing.fault_injection.context import NotPossible, RunContext
@@ -28,8 +26,6 @@ from tests.robustness.simulation.compound_faults import (
     snapshot_during_change,
 )
 from tests.robustness.simulation.helpers import context_of
-
-pytestmark = pytest.mark.randomized
 
 
 class TruncationCounter(LogInvariant):

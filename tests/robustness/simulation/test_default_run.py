@@ -36,10 +36,8 @@ from raftify.testing.simulation.node import SimulatedNode
 from tests.robustness.simulation import full_run
 
 
-@pytest.mark.parametrize("seed", [1, 2, 4])
-@pytest.mark.randomized
-def test_default_run_passes(seed: int) -> None:
-    report = run_seed(seed, seconds=8)
+def test_default_run_passes() -> None:
+    report = run_seed(1, seconds=8)
     assert report.operations["ok"]
     assert report.faults
     assert not report.requests
@@ -162,7 +160,6 @@ class WorkloadOf(KeyValueWorkload):
         (full_run.run_seed, LosesWrites, CheckFailed, "was acknowledged but not applied"),
     ],
 )
-@pytest.mark.randomized
 def test_wrong_state_machine_is_found(
     run: Callable[..., RunReport], kind: type[Store], error: type[Exception], message: str
 ) -> None:

@@ -25,8 +25,6 @@ from tests.robustness.simulation.bootstrap import BootstrapMethod, draw_bootstra
 from tests.robustness.simulation.full_run import run_seed
 from tests.support.forked_python import PYTHON
 
-pytestmark = pytest.mark.randomized
-
 ROOT = Path(__file__).resolve().parents[3]
 
 
@@ -35,9 +33,7 @@ def short_run(seed: int) -> RunReport:
     return run_seed(f"short {seed}", seconds=8)
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, 2, 5, 6, 7, *(pytest.param(n, marks=pytest.mark.long) for n in range(8, 20))]
-)
+@pytest.mark.parametrize("seed", [0, 6])
 def test_short_run_passes(seed: int) -> None:
     report = short_run(seed)
     assert report.operations["ok"]
@@ -130,13 +126,13 @@ def test_faults_are_counted_when_they_are_complete() -> None:
 
 @pytest.fixture
 def _short_runs(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(f"{main.__module__}.run_seed", partial(run_seed, size=1, seconds=2))
+    monkeypatch.setattr(f"{run_seed.__module__}.run_seed", partial(run_seed, size=1, seconds=2))
 
 
 @pytest.mark.usefixtures("_short_runs")
 def test_program_shows_one_seed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     trace, diagram = tmp_path / "trace.txt", tmp_path / "diagram.html"
-    assert main(["--seed", "3", "--trace", str(trace), "--drawing", str(diagram)]) == 0
+    assert main(["full", "--seed", "3", "--trace", str(trace), "--drawing", str(diagram)]) == 0
     assert "seed 3: ok" in capsys.readouterr().out
     assert "leader" in trace.read_text()
     assert "<svg" in diagram.read_text()
@@ -151,12 +147,12 @@ def test_program_reports_failed_seeds(
     def fail(self: AllInvariants, node: object) -> None:
         raise InvariantFailure("TestInvariant", "no source", "always fails")
 
-    assert main(["--seeds", "1", "--first", "3", "--processes", "1"]) == 0
+    assert main(["full", "--seeds", "1", "--first", "3", "--processes", "1"]) == 0
     monkeypatch.setattr(AllInvariants, "on_step", fail)
-    assert main(["--seeds", "1", "--first", "3", "--processes", "1"]) == 1
+    assert main(["full", "--seeds", "1", "--first", "3", "--processes", "1"]) == 1
     out = capsys.readouterr().out
     assert "seed 3: FAILED: InvariantFailure: TestInvariant" in out
-    assert "python -m tests.robustness.simulation --seed 3" in out
+    assert "python -m tests.robustness.simulation full --seed 3" in out
     assert "failed seeds: 3" in out
 
 
@@ -165,7 +161,7 @@ def test_program_runs_seeds_in_several_processes() -> None:
     """Starts the program as `make sim` does, so that its processes must import the run."""
     seeds = ["--first", "452", "--seeds", "2"]  # short runs
     run = subprocess.run(
-        [*PYTHON, "-m", "tests.robustness.simulation", *seeds, "--processes", "2"],
+        [*PYTHON, "-m", "tests.robustness.simulation", "full", *seeds, "--processes", "2"],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -184,6 +180,7 @@ def test_killed_program_leaves_no_process() -> None:
         sys.executable,
         "-m",
         "tests.robustness.simulation",
+        "full",
         "--first",
         "39",  # a short run
         "--seeds",

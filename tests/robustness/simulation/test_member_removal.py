@@ -30,8 +30,6 @@ from tests.robustness.simulation.membership_changes import (
 )
 from tests.support.core.views import FakeNode
 
-pytestmark = pytest.mark.randomized
-
 Scenario = Callable[[RunContext], Awaitable[None]]
 
 

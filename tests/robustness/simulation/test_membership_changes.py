@@ -23,8 +23,6 @@ from tests.robustness.simulation.membership_changes import (
     retry_while_pending,
 )
 
-pytestmark = pytest.mark.randomized
-
 
 def test_pending_change_is_repeated_for_one_second() -> None:
     async def scenario(cluster: SimulatedCluster[Store]) -> None:
@@ -118,7 +116,7 @@ def test_joint_configuration_that_is_not_left_automatically_is_found(
         simulate(scenario, machine=Store, seed=1)
 
 
-@pytest.mark.parametrize("size", [3, *(pytest.param(n, marks=pytest.mark.long) for n in (5, 7))])
+@pytest.mark.parametrize("size", [3, *(pytest.param(n, marks=pytest.mark.release) for n in (5, 7))])
 def test_all_voters_are_replaced_in_one_change(size: int) -> None:
     """Some of the seeds replace all voters, others only some of them."""
     milestones: Counter[str] = Counter()

@@ -18,8 +18,6 @@ from tests.robustness.simulation.full_run import ALL_FAULTS, lease_safe_faults, 
 from tests.robustness.simulation.helpers import context_of
 from tests.robustness.simulation.requests import rolling_config_change
 
-pytestmark = pytest.mark.randomized
-
 
 def test_rolling_config_change_restarts_all_nodes() -> None:
     async def scenario(cluster: SimulatedCluster[Store]) -> None:

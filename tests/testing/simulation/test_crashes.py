@@ -13,8 +13,6 @@ from tests.testing.simulation.crash_sweep import at_await, in_write, sweep
 
 @pytest.mark.parametrize("power_lost", [True, False], ids=["power lost", "kill -9"])
 @pytest.mark.parametrize(("leads", "least"), [(True, 60), (False, 25)], ids=["leader", "follower"])
-@pytest.mark.randomized
-@pytest.mark.long
 def test_a_crash_at_any_await_loses_no_acknowledged_entry(
     *, leads: bool, least: int, power_lost: bool
 ) -> None:
@@ -23,7 +21,6 @@ def test_a_crash_at_any_await_loses_no_acknowledged_entry(
 
 @pytest.mark.parametrize("power_lost", [True, False], ids=["power lost", "kill -9"])
 @pytest.mark.parametrize("leads", [True, False], ids=["leader", "follower"])
-@pytest.mark.randomized
 def test_a_crash_in_any_disk_write_loses_no_acknowledged_entry(
     *, leads: bool, power_lost: bool
 ) -> None:

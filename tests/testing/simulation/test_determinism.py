@@ -144,10 +144,9 @@ def test_debug_output_is_deterministic() -> None:
     assert first == again
 
 
-@pytest.mark.long
 def test_full_fault_run_is_the_same_in_another_process() -> None:
     """A run once had two different traces. This seed needs little time."""
-    command = [sys.executable, "-m", "tests.robustness.simulation", "--seed", "4"]
+    command = [sys.executable, "-m", "tests.robustness.simulation", "full", "--seed", "4"]
     runs = [
         subprocess.run(
             command,

@@ -89,7 +89,7 @@ def test_a_consistent_rollback_of_the_disk_is_not_detected() -> None:
 
 
 def test_random_operations_under_every_fault() -> None:
-    """Crashes during writes, a full disk, and I/O errors. `make soak` runs more seeds."""
+    """Crashes during writes, a full disk, and I/O errors. `make check-files` runs more."""
     seen: Counter[str] = Counter()
     for seed in range(8):
         run = StorageRun(seed)

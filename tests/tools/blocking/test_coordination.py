@@ -92,6 +92,7 @@ def interrupt(block: Callable[[], object], place: int) -> Signal | None:
     return None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "job", "election"])
 def test_no_lease_is_renewed_after_an_exception_at_any_line(
     cluster: blocking.Cluster, kind: str

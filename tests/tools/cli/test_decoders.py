@@ -209,6 +209,7 @@ def run_program(*command: str | Path, cwd: Path = ROOT) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_decoders_are_imported_from_the_current_directory(tmp_path: Path, text_log: Path) -> None:
     (tmp_path / "mine.py").write_text("def backwards(data): return data[::-1].decode()\n")
@@ -225,6 +226,7 @@ def test_decoders_are_imported_from_the_current_directory(tmp_path: Path, text_l
     assert "niar:txet" in done.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_cli_of_memstore(tmp_path: Path) -> None:
     store = HashStore({"colour": b"red", "size": b"9"})

@@ -293,6 +293,7 @@ def test_help(capsys: Capture) -> None:
 CLI = (*PYTHON, "-W", "error", "-m", "raftify.cli.main")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_long_log_through_a_pipe(long: Path) -> None:
     done = subprocess.run(
@@ -305,6 +306,7 @@ def test_long_log_through_a_pipe(long: Path) -> None:
     assert done.stderr == ""
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("raw", [[], ["--raw"]], ids=["table", "raw"])
 def test_closed_pipe_is_no_error(long: Path, raw: list[str]) -> None:
@@ -321,6 +323,7 @@ def test_closed_pipe_is_no_error(long: Path, raw: list[str]) -> None:
         assert process.wait(timeout=50) == EXIT_OK
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_output_in_ascii(sample: Path) -> None:
     environment = {**os.environ, "PYTHONIOENCODING": "ascii"}
@@ -342,6 +345,7 @@ def test_output_in_ascii(sample: Path) -> None:
     assert json.loads(raw.stdout.splitlines()[-1])["data"].startswith("grüße")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_read_while_another_process_writes(sample: Path, capsys: Capture) -> None:
     seen = 7

@@ -34,6 +34,7 @@ def test_all_metrics_are_printed() -> None:
     assert max(map(len, text.splitlines())) <= 80
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_metrics_and_state_of_a_running_node(tmp_path: Path, cli: CliProcess) -> None:
     async with LocalCluster(tmp_path) as cluster:

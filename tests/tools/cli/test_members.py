@@ -16,7 +16,7 @@ from tests.support.local_cluster import LocalCluster
 from tests.support.ports import free_address
 from tests.support.simulation import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 @pytest.fixture(autouse=True)

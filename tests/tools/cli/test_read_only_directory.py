@@ -13,6 +13,7 @@ import pytest
 
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.raft.storage.records.directory import LOCK_FILE, DirectoryLock
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.tools.cli.log_directories import create_sample_log
 
 Capture = pytest.CaptureFixture[str]
@@ -61,13 +62,10 @@ def without_privileges() -> Iterator[None]:
 
 @pytest.mark.parametrize("what", ["logs", "metadata"])
 def test_rocksdb_needs_no_write_permission(capsys: Capture, what: str) -> None:
-    rocksdb = pytest.importorskip(
-        "raftify.raft.storage.rocksdb", reason="needs raftify-py[rocksdb]"
-    )
     with tempfile.TemporaryDirectory(prefix="raftify-read-only-") as made:
         Path(made).chmod(0o755)
         path = Path(made) / "log"
-        create_sample_log(path, rocksdb.RocksDbStorage.create)
+        create_sample_log(path, RocksDbStorage.create)
         make_unwritable(path)
         files = sorted(path.rglob("*"))
         with without_privileges():

@@ -25,6 +25,7 @@ from raftify.raft.storage import LogReader, StoreIdentity
 from raftify.raft.storage.interface import WriteBatch
 from raftify.raft.storage.log_state import MAX_RECOVERED_TERM, RECOVERY_TERM_STEP
 from raftify.raft.storage.records.directory import has_log_set_aside, set_aside_log, take_back_log
+from raftify.raft.storage.rocksdb import RocksDbStorage
 from raftify.raft.wire.records import SnapshotDescriptor
 from tests.tools.cli.log_directories import (
     ADDRESSES,
@@ -53,13 +54,6 @@ def _the_clock_is_not_set() -> Iterator[None]:
         yield
 
 
-def _rocksdb(path: Path, *arguments: Any) -> Any:
-    pytest.importorskip("rocksdict")
-    from raftify.raft.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - an extra
-
-    return RocksDbStorage.create(path, *arguments)
-
-
 def recover_json(capture: Capture, path: Path, *arguments: str) -> dict[str, Any]:
     assert main(["recover", str(path), "--yes", "--json", *arguments]) == EXIT_OK
     out, err = capture.readouterr()
@@ -68,7 +62,7 @@ def recover_json(capture: Capture, path: Path, *arguments: str) -> dict[str, Any
     return result
 
 
-@pytest.mark.parametrize("create", [(), (_rocksdb,)], ids=["lmdb", "rocksdb"])
+@pytest.mark.parametrize("create", [(), (RocksDbStorage.create,)], ids=["lmdb", "rocksdb"])
 def test_the_node_is_the_only_member_and_keeps_all_entries(
     tmp_path: Path, capsys: Capture, create: tuple[OpenStorage, ...]
 ) -> None:
@@ -171,7 +165,7 @@ def test_a_copied_directory_becomes_usable(tmp_path: Path, capsys: Capture) -> N
         assert log.membership.peers[1].store_id == log.identity.store_id
 
 
-@pytest.mark.parametrize("create", [(), (_rocksdb,)], ids=["lmdb", "rocksdb"])
+@pytest.mark.parametrize("create", [(), (RocksDbStorage.create,)], ids=["lmdb", "rocksdb"])
 def test_a_log_that_was_set_aside_is_continued(
     tmp_path: Path, capsys: Capture, create: tuple[OpenStorage, ...]
 ) -> None:
@@ -188,7 +182,7 @@ def test_a_log_that_was_set_aside_is_continued(
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
-@pytest.mark.parametrize("create", [(), (_rocksdb,)], ids=["lmdb", "rocksdb"])
+@pytest.mark.parametrize("create", [(), (RocksDbStorage.create,)], ids=["lmdb", "rocksdb"])
 def test_a_log_is_moved_back_only_after_the_confirmation(
     tmp_path: Path,
     capsys: Capture,

@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
-
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main
 from raftify.raft.storage.rocksdb import RocksDbStorage
 from tests.tools.cli.log_directories import create_sample_log

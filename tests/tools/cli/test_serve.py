@@ -41,7 +41,6 @@ class Talker(State):
         logging.getLogger("talker").info("from the child")
 
 
-@pytest.mark.long
 async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess) -> None:
     address, data, config = free_address(), tmp_path / "data", tmp_path / "raftify.toml"
     config.write_text('cluster_id = "bank"\ntick_interval = -1')
@@ -79,7 +78,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
         assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_json_lines_of_the_node_and_of_its_child(tmp_path: Path, cli: CliProcess) -> None:
     address = free_address()
     serve = ("serve", f"--address={address}", f"--cluster={address}", "--log-format=json")
@@ -123,12 +122,13 @@ def test_a_log_conflict_prevents_restarts(
     assert main(serve) == 0
 
 
+@pytest.mark.slow
 def test_other_commands_do_not_import_the_programming_model() -> None:
     check = "import sys, raftify.cli.main as m; m.make_parser(); print('msgspec' in sys.modules)"
     assert subprocess.check_output([sys.executable, "-c", check]) == b"False\n"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 @pytest.mark.parametrize("state", [[], [BANK], ["own:Own"]])
 async def test_files_in_the_current_directory_replace_no_library(
     tmp_path: Path, state: list[str]

@@ -24,7 +24,7 @@ from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.programs import read_until
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(180)]
 
 
 async def test_status_during_failures(tmp_path: Path, cli: CliProcess) -> None:

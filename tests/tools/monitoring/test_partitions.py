@@ -99,6 +99,7 @@ async def test_one_timeout_of_all_calls_does_not_hide_the_cluster(
     assert problem.text.startswith(f"{label(stopped)} does not answer")
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_operator_reaches_only_one_follower(cluster: SimulatedCluster) -> None:
     leader, other, follower = await roles(cluster)
@@ -117,6 +118,7 @@ async def test_the_operator_reaches_only_one_follower(cluster: SimulatedCluster)
     assert status.problems[0].text.startswith("the members that answer have no leader")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("sends", "receives"), [(False, False), (True, False), (False, True)])
 @simulated()
 async def test_a_follower_that_is_cut_off_is_one_problem(
@@ -139,6 +141,7 @@ async def test_a_follower_that_is_cut_off_is_one_problem(
     assert direction in problem.text if sends or receives else "direction" not in problem.text
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_network_is_not_blamed_just_after_a_start(cluster: SimulatedCluster) -> None:
     leader, _, follower = await roles(cluster)
@@ -154,6 +157,7 @@ async def test_the_network_is_not_blamed_just_after_a_start(cluster: SimulatedCl
     assert any("check the network" in text for text in texts)
 
 
+@pytest.mark.slow
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_a_member_that_receives_nothing_is_not_the_fault_of_the_operator(
     cluster: SimulatedCluster,
@@ -196,6 +200,7 @@ async def test_the_links_of_a_restarted_member_are_not_cut(cluster: SimulatedClu
     assert not (await status_of(cluster)).problems
 
 
+@pytest.mark.slow
 @simulated(tick_interval=4.0)
 async def test_rare_heartbeats_show_that_a_member_runs(cluster: SimulatedCluster) -> None:
     leader, *_ = await roles(cluster)
@@ -256,6 +261,7 @@ async def status_under_load(cluster: SimulatedCluster, seconds: float) -> Cluste
     return status
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 3], ids=["leader", "follower"])
 @pytest.mark.parametrize("name", CAUSES)
 @simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
@@ -273,6 +279,7 @@ async def test_each_fault_is_one_line_with_the_member_and_the_cause(
     assert label(node) in problems[0].text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node_id", [1, 3], ids=["leader", "follower"])
 @simulated(machine=PlainTally, raft_config=FEW_HEARTBEATS)
 async def test_random_loss_is_mostly_one_line_with_the_member(
@@ -288,6 +295,7 @@ async def test_random_loss_is_mostly_one_line_with_the_member(
     assert all(label(node) in problem.text for problems in seen for problem in problems)
 
 
+@pytest.mark.slow
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_slow_disks_on_all_members_are_a_warning(cluster: SimulatedCluster) -> None:
     for node in await roles(cluster):

@@ -390,6 +390,8 @@ class TypedDictForm(FieldsForm):
 
 
 class NamedTupleForm(FieldsForm):
+    """The form of a named tuple."""
+
     def __init__(self, owner: Any, purpose: Purpose) -> None:
         super().__init__(owner, purpose)
         self.types = (owner,)

@@ -15,7 +15,7 @@ which the server passes no `LeaderApi`, such as a call of another member.
 
 `RaftServicer` serves all `RPCS`, and `RpcClient` (remote_node.py) calls them. To add an RPC:
 
-1. Define it in raft_service.proto (see protos/) and run `make generate WHAT=protos`.
+1. Define it in raft_service.proto (see protos/) and run `make protos`.
 2. Add a method to `NodeApi` (interface.py) and implement it in `NodeService` (node/service/).
 3. Add a handler with the decorator `_rpc` to this module.
 4. Add the caller's side to `RpcClient`.

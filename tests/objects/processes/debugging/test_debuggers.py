@@ -29,7 +29,6 @@ pytestmark = pytest.mark.real
 #: Seconds at each breakpoint. They exceed the limits of the program, and the checks of these.
 PAUSE = 2 * debugged.LIMIT
 #: A node must write to its disk within `debugged.LIMIT`, which another test could prevent.
-ALONE = [pytest.mark.long, pytest.mark.alone]
 #: For each mode, the number of its breakpoints, and its last lines.
 MODES = {
     "plain": (3, "RESULT 1 1 1"),
@@ -56,7 +55,10 @@ async def running(
         await program.wait()
 
 
-@pytest.mark.parametrize("mode", ["plain", "memory", pytest.param("node", marks=ALONE)])
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "mode", ["plain", "memory", pytest.param("node", marks=pytest.mark.release)]
+)
 async def test_pdb_stays_at_each_breakpoint(mode: str, tmp_path: Path) -> None:
     stops, result = MODES[mode]
     output = b""
@@ -125,10 +127,8 @@ class Editor:
                 return message.get("body")
 
 
-@pytest.mark.long
-@pytest.mark.alone
+@pytest.mark.release
 async def test_debugpy_stays_at_each_breakpoint(tmp_path: Path) -> None:
-    pytest.importorskip("debugpy")
     stops, result = MODES["node"]
     port = free_port()
     options = "-m", "debugpy", "--listen", f"127.0.0.1:{port}", "--wait-for-client"

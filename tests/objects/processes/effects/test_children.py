@@ -122,6 +122,7 @@ async def agency(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Agen
     assert not any(map(is_alive, agency.orphans))
 
 
+@pytest.mark.slow
 async def test_each_effect_keeps_one_child_until_it_is_idle(
     agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -187,6 +188,7 @@ async def test_a_single_attempt_is_not_repeated_after_the_crash_of_another_job(
     assert len(runs_in(innocent)) == 1
 
 
+@pytest.mark.slow
 async def test_a_job_behind_a_blocked_event_loop_keeps_its_single_attempt(agency: Agency) -> None:
     guilty, behind = await agency.start(errands.brief_async_errand, "hang", "")
     assert "needs `def`" in await agency.outcome(guilty)
@@ -194,6 +196,7 @@ async def test_a_job_behind_a_blocked_event_loop_keeps_its_single_attempt(agency
     assert len(runs_in(behind)) == 1
 
 
+@pytest.mark.slow
 async def test_the_forks_for_crashing_jobs_are_delayed(
     agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,6 +218,7 @@ async def test_the_forks_for_crashing_jobs_are_delayed(
     await until(lambda: count_descriptors() <= descriptors)
 
 
+@pytest.mark.slow
 async def test_the_children_of_jobs_that_run_alone_are_limited(
     agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -249,6 +253,7 @@ async def test_the_end_of_a_leadership_lets_a_thread_finish(agency: Agency) -> N
     assert await agency.outcome(task) == "done"
 
 
+@pytest.mark.slow
 async def test_a_thread_that_hangs_after_the_leadership_has_not_blocked_its_process(
     agency: Agency,
 ) -> None:
@@ -276,6 +281,7 @@ async def test_a_bug_of_the_member_does_not_repeat_a_single_attempt(
     assert len(runs_in(log)) == 1
 
 
+@pytest.mark.slow
 async def test_a_child_ends_at_once_if_the_leadership_ends_during_its_fork(
     agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -298,6 +304,7 @@ async def test_a_child_ends_at_once_if_the_leadership_ends_during_its_fork(
     await agency.outcome(log)
 
 
+@pytest.mark.slow
 async def test_jobs_wait_without_an_attempt_while_no_child_can_start(
     agency: Agency, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -356,11 +363,12 @@ async def test_the_error_names_a_pool_that_only_the_member_has_opened(
     await until(lambda: advice in caplog.text)
 
 
+@pytest.mark.slow
 async def test_an_effect_can_end_its_own_forks(agency: Agency) -> None:
     assert await agency.run(errands.end_a_fork) == f"exit code {-signal.SIGTERM}"
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_a_transfer_moves_a_running_effect_to_the_new_leader(tmp_path: Path) -> None:
     addresses = [free_address(), free_address()]
     # An election would interrupt the effects, too, and a transfer must end within this timeout.
@@ -387,7 +395,7 @@ async def test_a_transfer_moves_a_running_effect_to_the_new_leader(tmp_path: Pat
         assert [len(runs_in(log)) for log in (thread, task)] == [1, 2]
 
 
-@pytest.mark.long
+@pytest.mark.slow
 async def test_the_end_of_the_template_is_no_failure_of_a_job(agency: Agency) -> None:
     [log] = await agency.start(errands.errand, "hang once")
     await until(lambda: runs_in(log))

@@ -194,6 +194,7 @@ CHANGES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CHANGES)
 def test_a_change_that_the_program_cannot_see_is_logged(
     load: Load, caplog: pytest.LogCaptureFixture, case: str
@@ -263,7 +264,7 @@ if __name__ == "__main__":
 
 
 @pytest.mark.real
-@pytest.mark.long
+@pytest.mark.slow
 def test_a_child_does_not_share_a_connection_from_the_import(tmp_path: Path) -> None:
     (tmp_path / "post.py").write_text(SCRIPT)
     with socket.create_server(("127.0.0.1", 0)) as server:

@@ -51,6 +51,7 @@ def place(function: Any, text: str) -> str:
     return f"(at buggy.py:{line_of(function, text)})"
 
 
+@pytest.mark.slow
 async def test_each_place_has_one_record(node: Any, caplog: Caplog) -> None:
     texts = {"tea": '["tea"]', "milk": "[item]", "salt": "[item]"}
     for item, text in [*texts.items()] * 2:

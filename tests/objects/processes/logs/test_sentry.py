@@ -17,7 +17,7 @@ from tests.support.ports import free_address
 from tests.support.programs import program
 from tests.support.states import line_of
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 #: For each event with a stack: its exception class, the function, and the text of the line.
 EXPECTED = [
@@ -34,8 +34,8 @@ EXPECTED = [
 @pytest.mark.parametrize(
     ("mode", "variable"),
     [
-        pytest.param("thread", "DSN_IN_MAIN", marks=pytest.mark.long),
-        pytest.param("child", "DSN_IN_MAIN", marks=pytest.mark.long),
+        ("thread", "DSN_IN_MAIN"),
+        ("child", "DSN_IN_MAIN"),
         ("child", "DSN_AT_IMPORT"),
     ],
 )

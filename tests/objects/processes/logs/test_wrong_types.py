@@ -12,7 +12,7 @@ import pytest
 from raftify import CommandFailed, Node, QueryFailed, State, command, context, effect, query
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 TEXT: Any = "x"
 

@@ -17,7 +17,7 @@ from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 from tests.support.simulation import until
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 
 async def test_no_code_of_the_class_runs_in_the_member(tmp_path: Path) -> None:

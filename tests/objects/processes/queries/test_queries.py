@@ -113,6 +113,7 @@ async def test_a_query_sees_each_earlier_write(node: Node[Library]) -> None:
     await asyncio.gather(*map(write_and_read, "wxyz"))
 
 
+@pytest.mark.slow
 async def test_more_queries_than_fit_into_one_job_get_their_own_results(
     node: Node[Library],
 ) -> None:
@@ -169,7 +170,7 @@ async def test_the_default_time_limit_ends_before_the_default_timeout(
         await node.read(Library.hang)
 
 
-@pytest.mark.long  # it needs another template
+@pytest.mark.slow  # it needs another template
 async def test_a_query_that_takes_all_memory_fails_alone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -186,6 +187,7 @@ async def test_a_query_that_takes_all_memory_fails_alone(
         assert "memory" in failing_code(node)["Library.take_memory"]
 
 
+@pytest.mark.slow
 async def test_a_flood_of_a_hanging_query_delays_no_other_and_ends_with_its_callers(
     node: Node[Library], tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -369,7 +371,7 @@ async def test_queries_fail_while_no_child_can_start(
     assert await node.read(Library.get, "a") == b"first"
 
 
-@pytest.mark.long  # a new template imports the class
+@pytest.mark.slow  # a new template imports the class
 async def test_a_query_that_loses_its_template_runs_again(
     node: Node[Library], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

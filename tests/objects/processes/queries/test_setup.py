@@ -15,7 +15,7 @@ from raftify.errors import CodeUnavailable
 from raftify.objects.processes import template
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 def set_up() -> None:
@@ -75,7 +75,6 @@ async def test_a_query_leaves_a_starting_child_for_a_free_one(
         assert await healthy == await slow == await node.read(Gate.pid)
 
 
-@pytest.mark.long
 async def test_a_setup_that_hangs_or_crashes_is_named(
     node: Node[Gate],
     tmp_path: Path,

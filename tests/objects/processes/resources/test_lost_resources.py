@@ -24,6 +24,7 @@ from tests.support.simulation import until
 from tests.support.storage.other_programs import delete, replace_by_copy
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.real,
     pytest.mark.skipif(sys.platform == "win32", reason="deletes open files"),
 ]

@@ -67,6 +67,7 @@ def template() -> Iterator[subprocess.Popen[str]]:
         yield process
 
 
+@pytest.mark.slow
 @needs_proc
 @pytest.mark.real
 @pytest.mark.parametrize(

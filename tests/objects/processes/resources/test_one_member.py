@@ -31,7 +31,12 @@ from tests.support.process_tree import (
 )
 from tests.support.programs import needs_proc, program, read_until
 
-pytestmark = [pytest.mark.real, needs_proc, pytest.mark.asyncio(loop_scope="module")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.real,
+    needs_proc,
+    pytest.mark.asyncio(loop_scope="module"),
+]
 
 BUDGET_MIB = (LIMIT // 2) >> 20
 #: It has a child, and a process whose parent has ended.
@@ -155,6 +160,7 @@ async def test_the_memory_of_a_program_counts_for_its_child(
         await member.client.call(Harms.harm, harm)
 
 
+@pytest.mark.release
 async def test_greedy_children_together_stay_below_the_limit_and_spare_the_command(
     member: Running, tmp_path: Path
 ) -> None:
@@ -208,7 +214,7 @@ async def test_crashes_leave_no_process_and_no_descriptor(member: Running, tmp_p
 
 
 @pytest.mark.parametrize(
-    "number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.long)]
+    "number", [signal.SIGKILL, pytest.param(signal.SIGSTOP, marks=pytest.mark.slow)]
 )
 async def test_a_killed_or_frozen_template_leaves_nothing_and_its_command_runs_again(
     member: Running, tmp_path: Path, number: int
@@ -229,7 +235,6 @@ async def test_a_killed_or_frozen_template_leaves_nothing_and_its_command_runs_a
     assert result == commands + 1
 
 
-@pytest.mark.long
 async def test_a_killed_member_leaves_no_process(tmp_path: Path) -> None:
     async with run_member(tmp_path / "data") as member:
         call, _ = await member.start_programs(tmp_path / "command")
@@ -239,7 +244,6 @@ async def test_a_killed_member_leaves_no_process(tmp_path: Path) -> None:
         await eventually(lambda: not any(map(is_alive, pids)))
 
 
-@pytest.mark.long
 async def test_programs_also_end_if_their_child_ends_before_the_template(tmp_path: Path) -> None:
     """The kernel ends the processes of a killed member in no fixed order."""
     async with run_member(tmp_path / "data") as member:

@@ -24,7 +24,7 @@ from tests.support.process_tree import (
 )
 from tests.support.programs import needs_proc
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.timeout(300), needs_proc]
+pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300), needs_proc]
 
 KINDS = ("effect", "query", "command")
 

@@ -16,7 +16,7 @@ from tests.support.local_cluster import make_config
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 CALLS: dict[str, Callable[[Raft[Any]], Awaitable[object]]] = {
     "propose": lambda raft: raft.propose(b"x"),

@@ -83,6 +83,7 @@ async def test_a_member_that_differs_from_the_majority_stops(
     assert (bad.id, tally(bad).counts, tally(bad).restored) == (node_id, tally(good).counts, 0)
 
 
+@pytest.mark.slow
 @simulated(machine=Digested, state_check_interval=INTERVAL, invariants=False)
 async def test_a_wrong_leader_waits_for_the_answer_of_an_absent_voter(
     cluster: SimulatedCluster,
@@ -211,6 +212,7 @@ async def test_read_index_waits_while_the_state_differs_from_the_leaders(
         await node.raft.read_index(timeout=1)
 
 
+@pytest.mark.slow
 @simulated(machine=Digested, state_check_interval=INTERVAL, logger=LOG)
 async def test_equal_states_cause_no_report(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture

@@ -80,6 +80,7 @@ async def test_an_operator_accepts_one_difference(cluster: SimulatedCluster) -> 
     assert await node.raft.query(b"") == b"bob"
 
 
+@pytest.mark.slow
 @releases(3)
 async def test_all_members_accept_a_difference(cluster: SimulatedCluster) -> None:
     await order_and_compare(cluster)
@@ -109,6 +110,7 @@ async def test_the_old_release_starts_after_all_have_stopped(
     assert {node.runtime.storage.latest_snapshot().metadata.index for node in nodes} == {1}
 
 
+@pytest.mark.slow
 @releases(3, snapshot_timeout=2 * INTERVAL)
 async def test_members_do_not_repair_each_other_with_wrong_states(
     cluster: SimulatedCluster,
@@ -127,6 +129,7 @@ async def test_members_do_not_repair_each_other_with_wrong_states(
     assert [await node.raft.query(b"") for node in nodes] == [b"ann"] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrong", ["memory", "stop snapshot", "snapshot"])
 @releases(3, snapshot_keep_entries=0)
 async def test_a_rollback_after_an_entry_ran_with_both_releases(

@@ -101,6 +101,7 @@ async def test_callers_are_independent(cluster: SimulatedCluster) -> None:
     assert await patient == b"2"
 
 
+@pytest.mark.slow
 @simulated(machine=Sleeper, max_pending_requests=4)
 async def test_pending_reads_are_limited_and_end_with_the_node(cluster: SimulatedCluster) -> None:
     node = await follower(cluster)
@@ -229,6 +230,7 @@ async def test_a_coroutine_that_the_program_cancels_fails_its_query(
         await call
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_blocked_query_does_not_discard_earlier_results() -> None:
     gate = threading.Event()

@@ -11,7 +11,7 @@ from raftify.raft.client import create_client
 from tests.support.ports import free_address
 from tests.support.processes import NodeProcess, ProcessCluster
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.slow]
 
 OLD, NEW = "tests.support.machines:CheckedOrders", "tests.support.machines:EditedOrders"
 

@@ -31,6 +31,8 @@ from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated, until
 
+pytestmark = pytest.mark.slow
+
 LOGGER = logging.getLogger("test.transfer")
 DISTANT = LinkConditions(delay=0.15)
 LOSSY = LinkConditions(retransmit=0.2)
@@ -341,7 +343,6 @@ async def test_a_leader_transfers_during_a_membership_change_that_it_cannot_pers
             await change
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("fault", ["half of the time", "near the limit"])
 @simulated(raft_config=FEW_HEARTBEATS)
 async def test_noisy_disks_cause_few_transfers(cluster: SimulatedCluster, fault: str) -> None:
@@ -548,7 +549,6 @@ async def test_calls_do_not_wait_for_the_stuck_apply_of_a_former_leader(
 
 
 @pytest.mark.real
-@pytest.mark.long
 async def test_a_query_that_blocks_a_thread_blocks_only_one_member(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -49,6 +49,7 @@ async def test_old_entries_are_not_read_at_once(cluster: SimulatedCluster) -> No
     assert max(counts) <= 20
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("batch", [5, 100])
 @simulated(raft_config=SETTINGS)
 async def test_the_follower_gains_on_the_writes(cluster: SimulatedCluster, batch: int) -> None:
@@ -69,6 +70,7 @@ async def test_no_limit_if_the_quorum_needs_the_follower(cluster: SimulatedClust
     assert await leader.raft.propose(b"new", timeout=5) == b"new:1"
 
 
+@pytest.mark.slow
 @simulated(raft_config=SETTINGS, snapshot_keep_entries=0)
 async def test_a_snapshot_keeps_the_entries_that_are_being_sent(cluster: SimulatedCluster) -> None:
     leader, late = await leader_and_late(cluster)

@@ -44,6 +44,7 @@ async def test_a_leader_with_a_stalled_disk_is_replaced(cluster: SimulatedCluste
     assert set(tally(old).order) >= {f"k{i}" for i in range(50)}
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_follower_catches_up_after_its_disk_was_stalled(
     cluster: SimulatedCluster,

@@ -11,7 +11,7 @@ from raftify.core.config import RaftConfig
 from raftify.errors import ProposalTooLarge
 from tests.support.local_cluster import LocalCluster
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 MIB: Final = 1 << 20
 LARGE: Final[dict[str, Any]] = {

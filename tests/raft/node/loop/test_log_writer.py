@@ -162,6 +162,7 @@ def replay(batches: list[WriteBatch]) -> dict[int, int]:
     return log
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 8), st.integers(0, 4)), min_size=1, max_size=6))
 def test_a_merged_batch_has_the_same_effect(shape: list[tuple[int, int]]) -> None:
     """Also if entries overwrite earlier ones."""

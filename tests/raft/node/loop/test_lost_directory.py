@@ -28,6 +28,7 @@ def short_interval(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(periodic, "_DIRECTORY_CHECK_INTERVAL", 0.05)
 
 
+@pytest.mark.slow
 async def test_the_node_stops_if_the_directory_is_deleted(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.grow_to(3)

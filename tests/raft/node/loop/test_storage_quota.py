@@ -71,6 +71,7 @@ async def burst(node: SimulatedNode) -> int:
     return sum(isinstance(result, bytes) for result in results)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(SMALL, SMALL, SMALL), (LARGE, SMALL, SMALL)])
 @simulated(0, snapshot_entries=0, snapshot_bytes=0)
 async def test_a_full_cluster_rejects_only_proposals(
@@ -150,6 +151,7 @@ async def test_the_messages_name_only_the_cause(cluster: SimulatedCluster, limit
         assert [word for word in ("disk", "map") if word in text] == [limit]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["disk", "map"])
 @simulated(0)
 async def test_snapshots_free_the_log(cluster: SimulatedCluster, limit: str) -> None:
@@ -162,6 +164,7 @@ async def test_snapshots_free_the_log(cluster: SimulatedCluster, limit: str) -> 
     assert len(cluster.running()) == 3
 
 
+@pytest.mark.slow
 @simulated(0, machine=Stripping)
 async def test_a_growing_state_leaves_space_for_a_snapshot(cluster: SimulatedCluster) -> None:
     """A new member needs a new snapshot. It has a larger disk, and can replace the full one."""
@@ -176,6 +179,7 @@ async def test_a_growing_state_leaves_space_for_a_snapshot(cluster: SimulatedClu
     await write(cluster, [ENTRY])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(SMALL, LARGE, LARGE), (LARGE, LARGE, SMALL)])
 @simulated(0, machine=Stripping, snapshot_keep_entries=0)
 async def test_one_full_node_does_not_stop_the_writes(
@@ -194,6 +198,7 @@ async def test_one_full_node_does_not_stop_the_writes(
     assert tally(small).order == tally(leader).order
 
 
+@pytest.mark.slow
 @simulated(0, snapshot_entries=0, snapshot_bytes=0)
 async def test_reads_do_not_repeat_appends_to_a_full_follower(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
@@ -243,6 +248,7 @@ async def test_a_start_with_a_log_above_the_map_size(cluster: SimulatedCluster) 
     await node.raft.propose(ENTRY)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_small_file_system_that_is_enlarged(tmp_path: Path) -> None:
     with small_disk(tmp_path / "small", 4) as disk:
@@ -287,6 +293,7 @@ async def test_requests_for_ids_cannot_fill_the_storage(cluster: SimulatedCluste
     await node.raft.read_index()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sizes", [(SMALL, SMALL, SMALL), (LARGE, SMALL, SMALL)])
 @simulated(0, snapshot_entries=0, snapshot_bytes=0)
 async def test_the_leader_s_program_can_use_a_part_of_the_reserve(

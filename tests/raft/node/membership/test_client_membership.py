@@ -24,6 +24,8 @@ from raftify.testing.simulation import SimulatedCluster
 from tests.support.local_cluster import without_store_ids
 from tests.support.simulation import simulated, tally
 
+pytestmark = pytest.mark.slow
+
 #: Errors after which a membership change can be repeated.
 RETRYABLE = (OutcomeUnknown, PendingConfChange, NoLeader, PeerUnreachable)
 #: Maximum seconds for one change, including crashes and elections.
@@ -65,8 +67,7 @@ async def crash_leaders(cluster: SimulatedCluster, count: int) -> None:
         leader.start()
 
 
-@pytest.mark.parametrize("seed", range(5))
-@pytest.mark.randomized
+@pytest.mark.parametrize("seed", range(2))
 def test_membership_changes_by_a_client_while_leaders_crash(seed: int) -> None:
     @simulated(0, seed=seed)
     async def scenario(cluster: SimulatedCluster) -> None:

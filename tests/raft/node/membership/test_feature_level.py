@@ -54,6 +54,7 @@ async def rolling_upgrade(cluster: SimulatedCluster, monkeypatch: pytest.MonkeyP
         await node.raft.ready()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_level_is_raised_when_all_members_are_connected(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
@@ -76,6 +77,7 @@ async def test_the_level_is_raised_when_all_members_are_connected(
         assert membership(node).redacted() == changed.redacted()
 
 
+@pytest.mark.slow
 @simulated()
 async def test_the_level_survives_restarts_and_reaches_new_members(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch

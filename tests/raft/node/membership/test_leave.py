@@ -90,6 +90,7 @@ async def test_a_leaving_leader_runs_until_the_other_node_has_persisted_the_remo
     await leader.outcome()  # without an error
 
 
+@pytest.mark.slow
 @simulated(2)
 async def test_a_leaving_node_without_confirmation_continues_to_run(
     cluster: SimulatedCluster,
@@ -131,6 +132,7 @@ async def test_leave_under_load_loses_no_entry(cluster: SimulatedCluster, leads:
     assert (await cluster.leader()).raft.get_cluster_size() == 2
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_all_nodes_leave_at_the_same_time_until_one_remains(
     cluster: SimulatedCluster,

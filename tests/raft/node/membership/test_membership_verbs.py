@@ -59,6 +59,7 @@ async def test_add_learner_without_a_running_node(node: LocalNode) -> None:
         await node.raft.add_learner(4, "nowhere")
 
 
+@pytest.mark.slow
 async def test_a_learner_that_lags_is_promoted_only_with_force(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, learner_max_lag=10) as cluster:
         first_node = await cluster.bootstrap()
@@ -79,6 +80,7 @@ async def test_a_learner_that_lags_is_promoted_only_with_force(tmp_path: Path) -
             await first_node.raft.propose(b"late", timeout=0.5)
 
 
+@pytest.mark.slow
 async def test_replacing_all_voters(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.grow_to(3)
@@ -105,6 +107,7 @@ async def test_replacing_all_voters(tmp_path: Path) -> None:
             assert node.machine.counts["after"] == 1
 
 
+@pytest.mark.slow
 async def test_add_peer_and_add_peers(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         first_node = await cluster.bootstrap()

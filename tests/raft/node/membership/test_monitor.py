@@ -8,6 +8,8 @@ from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
+
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.core.config import RaftConfig
 from raftify.core.types import Message
@@ -75,6 +77,7 @@ def test_the_store_id_is_announced_to_every_member_repeatedly() -> None:
     assert [message.to for message in transport.sent] == [2, 3, 2, 3]
 
 
+@pytest.mark.slow
 def test_a_node_without_contact_to_the_leader_does_not_depose_it() -> None:
     """Without pre-votes, the node's term increases with each campaign, and the others ignore it.
     After it has found the leader, its probe must not have this term."""

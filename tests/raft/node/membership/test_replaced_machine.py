@@ -49,6 +49,7 @@ async def ready_returns(machine: Machine) -> None:
     await machine.raft.ready(timeout=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("wait", "fault"),
     [

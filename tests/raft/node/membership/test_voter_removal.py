@@ -50,6 +50,7 @@ def delay_responses(
         cluster.network.set_link(node.name, to.name, LinkConditions(delay=0.02))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [REMOVE, LEARN])
 @simulated(4)
 async def test_removal_returns_only_after_a_quorum_of_the_remaining_voters_has_persisted_it(
@@ -82,6 +83,7 @@ async def test_removal_returns_only_after_a_quorum_of_the_remaining_voters_has_p
     assert await cluster.running()[0].raft.propose(b"x", timeout=60) == b"x:1"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("size", "lost"), [(3, 0), *((n, i) for n in (4, 5) for i in range(4))])
 @simulated(5)
 async def test_any_single_node_can_fail_after_a_removal_has_returned(
@@ -127,6 +129,7 @@ async def test_a_follower_reports_a_commit_only_after_persisting_the_membership(
     assert remaining.runtime.state.durable_membership.index >= index
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_leave_joint_waits_for_a_quorum_of_the_remaining_voters(
     cluster: SimulatedCluster,

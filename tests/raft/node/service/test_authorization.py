@@ -159,6 +159,7 @@ async def test_one_change_cannot_use_up_the_ids(cluster: SimulatedCluster) -> No
     assert (await cluster.join()).id == 4
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_invented_cluster_does_not_stop_the_leader(
     cluster: SimulatedCluster, monkeypatch: pytest.MonkeyPatch
@@ -212,6 +213,7 @@ def test_a_new_node_does_not_tell_callers_its_store_id(monkeypatch: pytest.Monke
 # -- schedules that must stay possible --------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["start", "initialize"])
 @simulated(0)
 async def test_a_node_votes_for_a_candidate_that_its_membership_lacks(
@@ -270,6 +272,7 @@ async def test_an_outgoing_voter_of_a_joint_membership_still_votes(
         await leader.outcome()
 
 
+@pytest.mark.slow
 def test_a_blocked_machine_does_not_return_with_an_empty_directory() -> None:
     async def schedule(cluster: Cluster) -> None:
         a, b, c = add_machines(cluster)
@@ -290,6 +293,7 @@ def test_a_blocked_machine_does_not_return_with_an_empty_directory() -> None:
     simulate(schedule, machine=Journal, observers=[])
 
 
+@pytest.mark.slow
 def test_a_new_disk_joins_at_a_high_term() -> None:
     async def schedule(cluster: Cluster) -> None:
         machines = a, b, c = add_machines(cluster)

@@ -49,6 +49,7 @@ def test_status_details_are_one_line() -> None:
     assert "".join([str(error), *error.__notes__]).isprintable()
 
 
+@pytest.mark.slow
 @simulated(logger=LOG)
 async def test_a_member_cannot_forge_log_lines(
     cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture

@@ -91,6 +91,7 @@ async def test_entries_stay_in_the_log_if_archiving_fails(
         assert found == [*(b"entry %d" % number for number in range(20)), b"later"]
 
 
+@pytest.mark.slow
 async def test_a_machine_that_lost_its_disk_starts_another_archive(tmp_path: Path) -> None:
     """The old archive can be on another disk. It must not prevent the start."""
     archive, address = tmp_path / "archive", free_address()

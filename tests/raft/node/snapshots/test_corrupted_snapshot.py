@@ -21,6 +21,7 @@ def flip_a_bit(path: Path) -> None:
     path.write_bytes(data)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("damage", [flip_a_bit, Path.unlink])
 async def test_a_leader_replaces_a_corrupted_snapshot(

@@ -7,11 +7,15 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any, ClassVar
 
+import pytest
+
 from raftify.errors import RaftifyError
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.lifecycle import add_machines, start
 from tests.support.machines import Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated
+
+pytestmark = pytest.mark.slow
 
 PAUSE = 3.0
 ELECTION_TIMEOUT = 1.0

@@ -9,7 +9,6 @@ acknowledged write is lost, unless all disks are lost. At the end, all machines 
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from random import Random
@@ -17,7 +16,6 @@ from random import Random
 from raftify.core.types import INVALID_INDEX
 from raftify.errors import RaftifyError
 from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.testing.fault_injection import main
 from raftify.testing.fault_injection.runner import RunReport
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.invariants.durability import DurableOnQuorum
@@ -341,7 +339,3 @@ def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
         faults=run.faults,
         digest=result.trace.digest(),
     )
-
-
-if __name__ == "__main__":
-    sys.exit(main(run=run_seed, program="python -m tests.raft.node.start.lifecycle_run"))

@@ -47,6 +47,7 @@ def second_cluster(cluster: SimulatedCluster) -> SimulatedCluster:
     return SimulatedCluster(cluster.loop, 2, Tally, share_network_with=cluster)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_a_new_node_of_another_cluster_receives_no_log_and_does_not_vote(
     a: SimulatedCluster,
@@ -86,6 +87,7 @@ async def test_a_new_node_of_another_cluster_receives_no_log_and_does_not_vote(
     await stop_all(b)
 
 
+@pytest.mark.slow
 @simulated()
 async def test_an_existing_node_of_another_cluster_does_not_affect_the_members(
     a: SimulatedCluster,
@@ -141,6 +143,7 @@ async def test_unknown_cluster_uids_are_not_compared(cluster: SimulatedCluster) 
         service.check_handshake(replace(handshake, cluster_uid="theirs"))
 
 
+@pytest.mark.slow
 @simulated(5)
 async def test_a_node_stops_only_if_more_than_half_of_the_others_reject_it(
     cluster: SimulatedCluster,
@@ -223,6 +226,7 @@ def test_the_handshake_contains_the_cluster_uid() -> None:
         check_caller(caller_metadata("c", 2, "theirs"), own)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_node_of_another_cluster_over_grpc(
     tmp_path: Path, caplog: pytest.LogCaptureFixture

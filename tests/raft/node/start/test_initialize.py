@@ -21,6 +21,7 @@ def start_waiting(cluster: LocalCluster, *ids: int) -> tuple[list[LocalNode], di
     return nodes, {node.id: node.address for node in nodes}
 
 
+@pytest.mark.slow
 async def test_one_call_creates_the_cluster(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         nodes, members = start_waiting(cluster, 1, 2, 3)
@@ -42,6 +43,7 @@ async def test_one_call_creates_the_cluster(tmp_path: Path) -> None:
             )
 
 
+@pytest.mark.slow
 async def test_the_call_can_be_repeated(tmp_path: Path) -> None:
     """On the same node, on another, and after the cluster has changed."""
     async with LocalCluster(tmp_path) as cluster:
@@ -71,6 +73,7 @@ async def test_a_cluster_of_one(tmp_path: Path) -> None:
         assert await again.raft.propose(b"a") == b"a:2"
 
 
+@pytest.mark.slow
 async def test_the_node_can_restart_before_it_reached_the_others(tmp_path: Path) -> None:
     """The membership was persisted, so the node continues to create the same cluster."""
     async with LocalCluster(tmp_path) as cluster:

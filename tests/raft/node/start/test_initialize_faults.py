@@ -45,6 +45,7 @@ def test_initialize_survives_a_crash_in_any_disk_write(writes: int) -> None:
     scenario()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("callbacks", range(1, 40))
 def test_initialize_survives_a_crash_at_any_await(callbacks: int) -> None:
     @simulated(0, seed=callbacks)

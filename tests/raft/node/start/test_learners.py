@@ -236,6 +236,7 @@ async def test_an_old_disk_that_leads_removes_its_replacement(
     await check_old_id_stays(machine)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_an_outdated_member_answers_a_newer_id_at_the_address_of_a_learner(
     cluster: SimulatedCluster[Journal],

@@ -44,6 +44,7 @@ async def test_three_nodes_create_a_cluster_and_restart_after_a_power_failure(
     assert "before" in c.machine.entries
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_distant_node_becomes_a_voter_during_continuous_writes(
     cluster: SimulatedCluster[Journal],
@@ -78,6 +79,7 @@ async def test_a_lost_disk_is_replaced(cluster: SimulatedCluster[Journal]) -> No
     assert a.runtime.state.membership.conf_state.voters == (1, 3, 4)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_two_lost_disks_are_reported(cluster: SimulatedCluster[Journal]) -> None:
     a, b, c = add_machines(cluster)
@@ -89,6 +91,7 @@ async def test_two_lost_disks_are_reported(cluster: SimulatedCluster[Journal]) -
     await check_lost_majority(a, b, c)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_all_addresses_change(cluster: SimulatedCluster[Journal]) -> None:
     machines = add_machines(cluster)
@@ -118,6 +121,7 @@ async def test_an_initial_member_without_its_disk_does_not_create_a_second_clust
     assert a.runtime.state.cluster_uid == b.runtime.state.cluster_uid
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_second_cluster_stops_accepting_writes(cluster: SimulatedCluster[Journal]) -> None:
     """The same, but B and C are down when A starts, and return later."""
@@ -146,6 +150,7 @@ async def test_a_second_cluster_stops_accepting_writes(cluster: SimulatedCluster
         assert not await can_write(a), "it must not lead after a restart, either"
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_name_that_was_added_later_identifies_the_machine(
     cluster: SimulatedCluster[Journal],
@@ -165,6 +170,7 @@ async def test_a_name_that_was_added_later_identifies_the_machine(
     await cluster.until(lambda: a.runtime.state.membership.conf_state.voters == (1, 2, 4))
 
 
+@pytest.mark.slow
 @with_machines(logger=logging.getLogger("tests.start"))
 async def test_a_node_of_an_old_cluster_is_reported(
     cluster: SimulatedCluster[Journal], caplog: pytest.LogCaptureFixture

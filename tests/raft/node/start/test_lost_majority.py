@@ -15,7 +15,7 @@ from raftify.raft.storage.records.directory import set_aside_log
 from tests.support.local_cluster import LocalCluster, LocalNode
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 async def lose_majority(cluster: LocalCluster) -> LocalNode:

@@ -73,6 +73,7 @@ async def test_the_only_node_restored_from_a_backup_creates_no_cluster(
         a.crash()
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_no_acknowledged_write_is_lost_with_an_old_disk(
     cluster: SimulatedCluster[Journal],
@@ -213,6 +214,7 @@ async def test_a_working_majority_continues_if_the_recovered_member_has_led(
         assert ("new" in machine.machine.entries) != is_mistake
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_larger_recovered_cluster_accepts_no_writes_beside_a_working_one(
     cluster: SimulatedCluster[Journal],
@@ -232,6 +234,7 @@ async def test_a_larger_recovered_cluster_accepts_no_writes_beside_a_working_one
     assert [await can_write(m, timeout=1) for m in machines] == [False, True, True, False, False]
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_old_members_stop_if_a_recovered_cluster_with_other_addresses_keeps_its_leader(
     cluster: SimulatedCluster[Journal],
@@ -254,6 +257,7 @@ async def test_old_members_stop_if_a_recovered_cluster_with_other_addresses_keep
     assert await can_write(a)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("claims_address", [False, True])
 @with_machines()
 async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(
@@ -279,6 +283,7 @@ async def test_a_copy_that_was_recovered_elsewhere_changes_nothing(
     assert voters(a) == {"n1", "n2", "n3"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["", "A"])
 @with_machines(logger=logging.getLogger("tests.start"))
 async def test_a_node_recovered_at_a_new_address_waits_until_the_old_members_stop(
@@ -304,6 +309,7 @@ async def test_a_node_recovered_at_a_new_address_waits_until_the_old_members_sto
     assert await can_write(a)
 
 
+@pytest.mark.slow
 @with_machines(logger=logging.getLogger("tests.start"))
 async def test_a_disk_with_a_new_address_or_name_logs_what_has_changed(
     cluster: SimulatedCluster[Journal], caplog: pytest.LogCaptureFixture
@@ -328,6 +334,7 @@ async def test_a_disk_with_a_new_address_or_name_logs_what_has_changed(
     assert "moved from" not in caplog.text
 
 
+@pytest.mark.slow
 @with_machines(logger=logging.getLogger("tests.start"))
 async def test_fewer_old_members_are_only_reported(
     cluster: SimulatedCluster[Journal], caplog: pytest.LogCaptureFixture
@@ -347,6 +354,7 @@ async def test_fewer_old_members_are_only_reported(
     assert await can_write(a)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("production", ["A", "ABC"])
 @pytest.mark.parametrize("is_drill", [False, True])
 @with_machines()
@@ -368,6 +376,7 @@ async def test_a_recovered_copy_accepts_writes_only_without_the_production_list(
         assert await can_write(member)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_copy_and_its_original_never_lead_in_one_term(
     cluster: SimulatedCluster[Journal],
@@ -394,6 +403,7 @@ async def test_a_copy_and_its_original_never_lead_in_one_term(
     assert (b.id, d.id) == (2, 4)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_the_term_after_a_recovery_is_higher_than_all_earlier_ones(
     cluster: SimulatedCluster[Journal],

@@ -117,6 +117,7 @@ async def test_a_waiting_node_names_the_reason_and_can_be_cancelled(tmp_path: Pa
         pass  # the port and the directory were released
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_failed_node_interrupts_the_block(tmp_path: Path) -> None:
     address, reached_end = free_address(), False
@@ -139,6 +140,7 @@ async def test_a_failed_node_interrupts_the_block(tmp_path: Path) -> None:
     assert task.cancelling() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("cancellations", [1, 2])
 async def test_a_cancelled_block_stops_the_node_first(tmp_path: Path, cancellations: int) -> None:
@@ -194,6 +196,7 @@ async def test_an_interrupted_block_leaves_no_cancellation(reaction: str) -> Non
     assert task.cancelling() == 0
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_node_that_was_removed_while_it_was_stopped_joins_at_the_second_start(
     tmp_path: Path,

@@ -46,6 +46,7 @@ async def create_and_lose_cluster(tmp_path: Path) -> tuple[Path, bytes, Path]:
     return kept, state, other.log_dir
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_the_new_cluster_has_the_state_of_the_snapshot(tmp_path: Path) -> None:
     kept, state, _ = await create_and_lose_cluster(tmp_path)
@@ -78,6 +79,7 @@ async def test_the_snapshot_of_a_clean_stop_can_be_used(tmp_path: Path) -> None:
         assert await node.raft.propose(b"a") == b"a:2"
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_the_new_cluster_has_another_uid(tmp_path: Path) -> None:
     """Nodes reject members of another cluster UID. The logs of old members do not match."""
@@ -93,6 +95,7 @@ async def test_the_new_cluster_has_another_uid(tmp_path: Path) -> None:
         assert new_cluster_uid not in ("", cluster_uid)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_node_with_a_log_is_rejected(tmp_path: Path) -> None:
     """The setting must be removed after the first start. Later it could hide a loss of the disk."""

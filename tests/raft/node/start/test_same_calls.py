@@ -24,6 +24,7 @@ async def start_in_order(cluster: SimulatedCluster, nodes: Sequence[SimulatedNod
         await cluster.rejoin(node, through=nodes[0])
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_five_nodes_start_again_one_after_the_other(cluster: SimulatedCluster) -> None:
     """The first two nodes have no majority, so their calls must not need a leader."""
@@ -110,6 +111,7 @@ async def test_a_member_rejects_the_ticket_of_a_first_node_that_lost_its_disk(
     assert nodes[0].raft.metrics().membership.member_ids() == {1}
 
 
+@pytest.mark.slow
 @simulated(0, invariants=False)  # there are two clusters
 async def test_running_members_end_the_cluster_of_a_first_node_that_lost_its_disk(
     cluster: SimulatedCluster,

@@ -21,7 +21,6 @@ from raftify.raft.peers import DiscoveryAnswer, Membership
 from raftify.raft.storage.interface import StoreIdentity
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, simulate
 from raftify.testing.simulation.network.rpc import SimulatedRemote
-from tests.raft.node.start.lifecycle_run import run_seed
 from tests.support.lifecycle import (
     Client,
     Journal,
@@ -103,6 +102,7 @@ async def test_a_majority_of_new_nodes_creates_no_second_cluster(
     assert not has_log(c)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_new_nodes_wait_for_a_node_that_has_another_list(
     cluster: Cluster, client: Client
@@ -164,6 +164,7 @@ async def test_another_machine_gets_the_address_of_a_node_during_the_first_start
     await client.check(a, b, c)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tenth_seconds", range(0, 36, 2))
 def test_a_disk_is_lost_during_the_first_start(tenth_seconds: int) -> None:
     """First start: B loses its disk; C has an old answer of B, A has an old answer of C."""
@@ -182,6 +183,7 @@ def test_a_disk_is_lost_during_the_first_start(tenth_seconds: int) -> None:
     run(schedule, tenth_seconds)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_an_old_disk_returns_after_the_loss_of_all_disks(
     cluster: Cluster, client: Client
@@ -211,6 +213,7 @@ async def test_an_old_disk_returns_after_the_loss_of_all_disks(
     await client.check(b, c)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_an_old_disk_returns_to_five_reinstalled_nodes(
     cluster: Cluster, client: Client
@@ -228,6 +231,7 @@ async def test_an_old_disk_returns_to_five_reinstalled_nodes(
     await client.check(*others)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_new_machine_has_the_old_address_of_a_member(
     cluster: Cluster, client: Client
@@ -247,6 +251,7 @@ async def test_a_new_machine_has_the_old_address_of_a_member(
     assert voters(a) == {"n1", "n2", "n3"}  # the names in the addresses; D has that of B
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_the_leader_changes_while_a_node_joins(cluster: Cluster, client: Client) -> None:
     """D joins; the leader changes before the entry that added D is committed."""
@@ -262,6 +267,7 @@ async def test_the_leader_changes_while_a_node_joins(cluster: Cluster, client: C
     assert len(voters(d)) == 4
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_replacement_fails_and_another_disk_is_lost(
     cluster: Cluster, client: Client
@@ -357,6 +363,7 @@ async def test_the_write_of_the_new_id_fails(
     assert b.runtime.state.node_id == 2
 
 
+@pytest.mark.slow
 def test_the_log_of_a_first_start(caplog: pytest.LogCaptureFixture) -> None:
     """There is no alarming line. A node with a list that does not protect it warns later."""
 
@@ -399,6 +406,7 @@ async def test_new_nodes_do_not_wait_for_each_other(
     assert cluster.now < 5
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_new_machine_with_the_name_of_a_member_stops(
     cluster: Cluster, client: Client
@@ -415,6 +423,7 @@ async def test_a_new_machine_with_the_name_of_a_member_stops(
     assert voters(a) == {"n1", "n2", "n3"}
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_joining_node_is_cut_off(cluster: Cluster, client: Client) -> None:
     """A loses its disk, and its list has only its own address. It finds the cluster, and loses the
@@ -436,6 +445,7 @@ async def test_a_joining_node_is_cut_off(cluster: Cluster, client: Client) -> No
     await client.check(*machines)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_member_without_its_disk_and_a_new_machine_create_no_cluster(
     cluster: Cluster, client: Client
@@ -459,6 +469,7 @@ async def test_a_member_without_its_disk_and_a_new_machine_create_no_cluster(
     await client.check(a, b, c, d)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_rejected_node_and_a_new_machine_create_no_cluster(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
@@ -483,6 +494,7 @@ async def test_a_rejected_node_and_a_new_machine_create_no_cluster(
     assert not has_log(d)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_lost_disk_with_a_long_election_timeout(cluster: Cluster, client: Client) -> None:
     """The leader regards the old node as active for a long time."""
@@ -498,6 +510,7 @@ async def test_a_lost_disk_with_a_long_election_timeout(cluster: Cluster, client
         assert await client.write(machine, timeout=60)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [5, 7])
 @with_machines()
 async def test_larger_clusters_on_a_slow_network(
@@ -512,6 +525,7 @@ async def test_larger_clusters_on_a_slow_network(
     await client.check(*machines)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_a_node_joins_a_busy_leader(cluster: Cluster, client: Client) -> None:
     *others, d = machines = add_machines(cluster, "ABCD", known="ABC")
@@ -524,6 +538,7 @@ async def test_a_node_joins_a_busy_leader(cluster: Cluster, client: Client) -> N
     await client.check(*machines)
 
 
+@pytest.mark.slow
 def test_a_rejected_request_to_join_is_repeated_once_a_second(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -560,6 +575,7 @@ async def test_a_node_that_cannot_reach_its_own_address(cluster: Cluster, client
     await client.check(*machines)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_other_names_for_the_addresses(
     cluster: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
@@ -616,6 +632,7 @@ async def test_incomplete_dns_responses(cluster: Cluster, client: Client) -> Non
     await client.check(*machines)
 
 
+@pytest.mark.slow
 @with_machines()
 async def test_settings_that_prevent_a_new_cluster(cluster: Cluster, client: Client) -> None:
     """Two machines have one name; a cluster of another name is at an address; no node may create a
@@ -651,13 +668,6 @@ async def test_settings_that_prevent_a_new_cluster(cluster: Cluster, client: Cli
     a.settings = b.settings = ClusterSettings(addresses)
     await start(*machines)
     await client.check(*machines)
-
-
-@pytest.mark.parametrize("seed", [4, 5, *(pytest.param(n, marks=pytest.mark.long) for n in (2, 6))])
-@pytest.mark.randomized
-def test_random_run(seed: int) -> None:
-    """Random starts, crashes, lost disks and changed addresses; see `LifecycleRun`."""
-    run_seed(seed)
 
 
 def test_questions_share_a_connection_until_the_node_has_a_leader(

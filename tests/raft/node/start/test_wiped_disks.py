@@ -103,6 +103,7 @@ async def test_a_member_keeps_acknowledged_writes_that_an_old_disk_has_lost(
     assert await leader.raft.propose(b"after") == b"after:1"
 
 
+@pytest.mark.slow
 @simulated(0)
 async def test_store_ids_are_exchanged_after_a_partition_at_startup(
     cluster: SimulatedCluster,

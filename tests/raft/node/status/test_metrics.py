@@ -23,6 +23,7 @@ async def leader_and_follower(cluster: LocalCluster) -> tuple[LocalNode, LocalNo
     return leader, next(n for n in cluster.nodes.values() if n is not leader)
 
 
+@pytest.mark.slow
 async def test_metrics_of_a_leader_and_a_follower(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path) as cluster:
         leader, follower = await leader_and_follower(cluster)
@@ -71,6 +72,7 @@ async def test_metrics_are_immutable(node: LocalNode) -> None:
         before.peers.clear()  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 async def test_all_wait_conditions(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, snapshot_keep_entries=0) as cluster:
         leader, follower = await leader_and_follower(cluster)

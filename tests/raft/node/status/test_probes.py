@@ -16,6 +16,8 @@ from raftify.testing.simulation import LinkConditions, SimulatedCluster, Simulat
 from tests.support.machines import PlainTally, Tally
 from tests.support.simulation import FEW_HEARTBEATS, simulated, until
 
+pytestmark = pytest.mark.slow
+
 Cluster = SimulatedCluster[Tally]
 #: The member and the kind of a degradation, and whether it is a warning.
 Found = tuple[int | None, str, bool]

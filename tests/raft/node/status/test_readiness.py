@@ -13,6 +13,8 @@ from raftify.errors import Overloaded
 from raftify.raft.transport.interface import Health
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 
+pytestmark = pytest.mark.slow
+
 HEALTHY = Health("", "", "")
 
 
@@ -46,7 +48,6 @@ def test_an_isolated_node_is_alive_but_not_ready(role: int) -> None:
     )
 
 
-@pytest.mark.long
 def test_a_follower_under_load_is_ready_until_its_disk_stalls() -> None:
     async def scenario(cluster: SimulatedCluster[Counter]) -> None:
         leader, follower, _ = await start(cluster)

@@ -26,6 +26,7 @@ SOAK = int(os.environ.get("RAFTIFY_SOAK", "1"))
 _SYNCED_FILES = {"lmdb": (".mdb", ".tail"), "rocksdb": (".log",)}
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_kill_at_each_system_call_leaves_a_complete_state(
     tmp_path: Path,
@@ -50,14 +51,13 @@ def test_kill_at_each_system_call_leaves_a_complete_state(
 @pytest.mark.parametrize("backend", ["lmdb", "rocksdb"])
 def test_acknowledged_writes_survive_a_power_failure(tmp_path: Path, backend: str) -> None:
     """The disk keeps only the data and the names for which the storage has called a sync."""
-    if backend == "rocksdb":
-        pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
     found = _tally("sync_points", tmp_path / backend, seeds=SOAK)
     if found == {"impossible": 1}:
         pytest.skip("this machine does not support seccomp filters")
     assert found.keys() >= {"directory", ".tmp", *_SYNCED_FILES[backend]}
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_partly_written_transaction_leaves_a_complete_state(tmp_path: Path) -> None:
     """An incomplete sync and a stale page must be detected."""
@@ -117,6 +117,7 @@ for i in range(2, 52):
 _META_BYTES = "120"
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.skipif(not Path("/usr/bin/strace").exists(), reason="needs strace")
 def test_pages_are_synced_before_the_meta_page(tmp_path: Path) -> None:

@@ -134,6 +134,7 @@ def test_damage_that_lmdb_verify_accepts_is_detected(tmp_path: Path, offset: int
             LmdbStorage.create(tmp_path)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("kind", damage.KINDS)
 def test_random_corruption_is_detected(tmp_path: Path, kind: str) -> None:
@@ -151,6 +152,7 @@ def test_random_corruption_is_detected(tmp_path: Path, kind: str) -> None:
     assert detected == 0 if kind == "lock files" else detected >= 15
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_zeroed_pages_are_detected(tmp_path: Path) -> None:
     done = subprocess.run(

@@ -30,6 +30,7 @@ def fill(storage: LmdbStorage, size: int = 5000) -> int:
     raise AssertionError("the store did not become full")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [100, 5000, 50_000])
 def test_snapshot_and_compaction_free_a_full_map(tmp_path: Path, size: int) -> None:
     """LMDB also needs free pages to delete entries, because it copies each page that it changes."""

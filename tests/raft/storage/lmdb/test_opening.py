@@ -119,11 +119,11 @@ for kind in (LmdbStorage, RocksDbStorage):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
 def test_storage_cannot_be_used_in_a_forked_process(tmp_path: Path) -> None:
     """The process waited forever for a thread of RocksDB when it exited."""
-    pytest.importorskip("rocksdict")
     script = [*PYTHON, "-c", _FORK_AND_READ, str(tmp_path)]
     done = subprocess.run(script, stdout=subprocess.PIPE, check=True, timeout=50)
     lmdb_error, lmdb_exit, rocksdb_error, rocksdb_exit = done.stdout.decode().splitlines()

@@ -119,6 +119,7 @@ while True:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_log_of_a_running_node_can_be_read(tmp_path: Path) -> None:
     """The node writes and compacts its log all the time, and reuses pages."""

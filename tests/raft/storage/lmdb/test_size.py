@@ -16,6 +16,8 @@ from raftify.raft.wire.codec import encode_entry
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries, make_snapshot
 from tests.raft.storage.raw import append_raw, count_blocks, get_raw, pack_state, put_raw
 
+pytestmark = pytest.mark.slow
+
 _OPEN = """
 import re, sys, time
 from pathlib import Path
@@ -38,6 +40,7 @@ print(seconds, int(re.search(r"VmHWM:\\s+(\\d+) kB", status)[1]) * 1024)
 """
 
 
+@pytest.mark.release
 @pytest.mark.real
 @pytest.mark.skipif(not Path("/proc/self/status").exists(), reason="needs Linux to measure memory")
 def test_large_log_opens_fast(tmp_path: Path) -> None:

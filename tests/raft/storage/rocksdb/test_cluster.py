@@ -7,8 +7,6 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
-
 from raftify import Raft
 from raftify.errors import ConfigError
 from raftify.raft.storage import StableStorage
@@ -17,7 +15,7 @@ from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 class RocksDbCluster(LocalCluster):

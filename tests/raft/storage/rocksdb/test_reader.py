@@ -12,10 +12,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from tests.support.forked_python import PYTHON
-
-pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
-
 from raftify.core.types import HardState
 from raftify.errors import (
     NotALogDirectory,
@@ -28,6 +24,7 @@ from raftify.raft.storage.records.view import ConcurrentWrite, retry_on_concurre
 from raftify.raft.storage.rocksdb import RocksDbStorage
 from raftify.raft.storage.rocksdb.storage import RocksView
 from tests.raft.storage.making import IDENTITY, MEMBERS, fill, make_entries, make_snapshot
+from tests.support.forked_python import PYTHON
 
 ROOT = Path(__file__).resolve().parents[4]
 

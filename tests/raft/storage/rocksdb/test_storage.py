@@ -9,8 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
-
 from raftify.core.types import HardState
 from raftify.errors import (
     NotALogDirectory,
@@ -26,7 +24,7 @@ from raftify.testing import CrashSafeStorageSuite, DurableStorageSuite
 from raftify.testing.suites.storage_data import contents
 from tests.raft.storage.making import IDENTITY, MEMBERS, make_entries
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 class TestRocksDbStorage(CrashSafeStorageSuite):

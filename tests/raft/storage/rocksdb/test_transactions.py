@@ -9,8 +9,6 @@ import hypothesis.strategies as st
 import pytest
 from hypothesis import given, settings
 
-pytest.importorskip("rocksdict", reason="needs raftify-py[rocksdb]")
-
 from raftify.raft.storage.backend import Transaction
 from raftify.raft.storage.rocksdb.environment import RocksEnvironment
 

@@ -18,6 +18,7 @@ from tests.raft.transport.fakes import Machines, Running, message
 from tests.support.fake_cluster import served_cluster
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.real,
     pytest.mark.skipif(not Path("/proc/self/fd").exists(), reason="counts in /proc"),
 ]

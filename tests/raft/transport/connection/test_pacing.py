@@ -66,6 +66,7 @@ async def test_the_latency_of_a_slow_receiver_settles(seconds: float) -> None:
     assert max(result[-3000:]) < 0.1 + 10 * seconds
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_a_near_receiver_that_keeps_up_causes_no_pause() -> None:
     assert max(await latencies(lambda _: 0, distance=0.01)) == pytest.approx(0.01, abs=1e-4)
@@ -77,6 +78,7 @@ async def test_a_distant_receiver_causes_pauses_of_less_than_a_fifth_of_a_round_
     assert max(result[2000:]) < 0.1 + 0.2 / 5
 
 
+@pytest.mark.slow
 @virtual_time
 async def test_the_pauses_end_soon_after_a_stall_of_the_receiver() -> None:
     result = await latencies(lambda delivered: 3 if delivered == 1000 else 0)
@@ -113,6 +115,7 @@ async def numbers() -> AsyncIterator[int]:
         yield number
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_slow_peer_gets_large_batches(
     machines: Machines, monkeypatch: pytest.MonkeyPatch
@@ -133,6 +136,7 @@ async def test_a_slow_peer_gets_large_batches(
     assert two.node.batches < ITEMS / 2
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_slow_node_gets_large_batches_of_proposals(
     one: Running, monkeypatch: pytest.MonkeyPatch
@@ -154,6 +158,7 @@ async def test_a_slow_node_gets_large_batches_of_proposals(
     assert reads < ITEMS / 2
 
 
+@pytest.mark.slow
 @pytest.mark.real
 async def test_a_slow_caller_gets_large_batches_of_results(
     one: Running, monkeypatch: pytest.MonkeyPatch

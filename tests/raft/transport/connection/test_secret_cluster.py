@@ -80,6 +80,7 @@ async def test_bootstrap_and_join_need_only_the_secret(caplog: pytest.LogCapture
             assert "only a new secret excludes" in caplog.text
 
 
+@pytest.mark.slow
 async def test_the_variable_protects_a_class_and_stays_out_of_its_child(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,6 +161,7 @@ async def waits_because(raft: Raft[Tally], reason: str) -> None:
             return
 
 
+@pytest.mark.slow
 async def test_a_member_that_returns_with_another_secret_learns_why(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, secret=OLD) as cluster:
         await cluster.static(2)
@@ -169,6 +171,7 @@ async def test_a_member_that_returns_with_another_secret_learns_why(tmp_path: Pa
         await waits_because(node.raft, "has another secret")
 
 
+@pytest.mark.slow
 async def test_the_secret_changes_in_three_steps_without_downtime(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, secret=OLD) as cluster:
         await cluster.static(3)
@@ -223,6 +226,7 @@ async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path)
                 await client.send_message(message, store_id=store_id)
 
 
+@pytest.mark.slow
 async def test_an_administrator_with_a_certificate_learns_that_a_block_excludes_no_holder(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -87,6 +87,7 @@ async def call_error(address: str, tls: TlsConfig | None, *, to_id: int = 0) -> 
 
 
 class TestPeers:
+    @pytest.mark.slow
     async def test_a_node_of_another_authority_is_rejected(
         self,
         one: Running,
@@ -104,6 +105,7 @@ class TestPeers:
         assert "is not valid for ca_cert" in caplog.text
         assert one.node.received == []
 
+    @pytest.mark.slow
     async def test_a_rejected_certificate_is_not_reported_as_unreachable(
         self,
         one: Running,
@@ -121,6 +123,7 @@ class TestPeers:
         assert "the node may have rejected the certificate" in caplog.text
         assert one.node.received == []
 
+    @pytest.mark.slow
     async def test_a_reset_is_a_warning_only_if_it_repeats(
         self,
         one: Running,

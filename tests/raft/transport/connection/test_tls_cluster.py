@@ -22,7 +22,7 @@ from tests.support.cli_process import CliProcess
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.slow, pytest.mark.real]
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ import errno
 import gc
 import socket
 import ssl
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -226,9 +227,10 @@ def test_roles_of_names(names: list[bytes], caller: VerifiedCaller | None) -> No
     assert identify(auth, TlsConfig()) == VerifiedCaller(CallerRole.ADMINISTRATOR)
 
 
+@pytest.mark.slow
 @pytest.mark.real
 def test_a_cancelled_handshake_leaves_no_exception_on_uvloop() -> None:
-    uvloop = pytest.importorskip("uvloop")
+    uvloop = import_module("uvloop")
     logged: list[str] = []
 
     async def cancel_at_each_step() -> None:

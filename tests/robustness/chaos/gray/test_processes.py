@@ -11,7 +11,7 @@ import pytest
 from examples.support.children import TOP
 from tests.robustness.chaos.gray.faults import FAULTS
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.alone]
+pytestmark = [pytest.mark.real, pytest.mark.release]
 
 #: Each fault of a leader, and two of a follower. The others would add more than a minute.
 SELECTED = "leader|follower: (a flush takes 0.5|the disk hangs)"

@@ -51,7 +51,7 @@ def missing_requirement() -> str:
     try:
         importlib.import_module("mfusepy")
     except ImportError:
-        return "the package mfusepy is missing: run `make setup`"
+        return "the package mfusepy is missing: `make chaos` installs it"
     except OSError:
         return "libfuse is missing: on Debian and Ubuntu, install the package libfuse3-3"
     return ""

@@ -23,12 +23,11 @@ def run_chaos(results: Path, *arguments: str) -> subprocess.CompletedProcess[str
 
 
 @pytest.mark.real
-@pytest.mark.long
 @pytest.mark.timeout(180)
 def test_acknowledged_writes_survive_a_power_cut_of_all_members(tmp_path: Path) -> None:
     """Three real processes lose all data that they have not synced. It needs root and /dev/fuse.
 
-    All layers use the same log. `make soak KIND=chaos` tests each of them.
+    All layers use the same log. `make chaos` tests each of them.
     """
     result = run_chaos(tmp_path, "--layers", "objects", "--only", "power cut of all: writes")
     if result.returncode == 2 and "cannot test power cuts" in result.stdout:
@@ -40,7 +39,6 @@ def test_acknowledged_writes_survive_a_power_cut_of_all_members(tmp_path: Path) 
 
 
 @pytest.mark.real
-@pytest.mark.long
 def test_the_program_fails_if_it_cannot_cut_the_power(tmp_path: Path) -> None:
     result = run_chaos(tmp_path, "--network", "proxy")
     assert result.returncode == 2

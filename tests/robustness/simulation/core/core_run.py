@@ -7,7 +7,6 @@ order. These runs deliver messages in any order, and check the invariants after 
 
 from __future__ import annotations
 
-import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -34,7 +33,6 @@ from raftify.core.types import (
 )
 from raftify.errors import ConfChangeRejected, MalformedMessage, Rejected
 from raftify.raft.node.loop.conf_applier import decode_change
-from raftify.testing.fault_injection import main
 from raftify.testing.fault_injection.context import (
     SimulationFailed,
     draw_node_config,
@@ -567,7 +565,3 @@ def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
         seed, steps=_EVENTS, size=len(run.nodes), operations=Counter(ok=committed),
         faults=run.events, skipped=run.rejected,
     )  # fmt: skip
-
-
-if __name__ == "__main__":
-    sys.exit(main(run=run_seed, program="python -m tests.robustness.simulation.core.core_run"))

@@ -6,12 +6,11 @@ In a full run, other faults usually disturb a long sequence before it reaches it
 
 from __future__ import annotations
 
-import sys
 from dataclasses import replace
 from random import Random
 from typing import NamedTuple
 
-from raftify.testing.fault_injection import RunReport, main
+from raftify.testing.fault_injection import RunReport
 from raftify.testing.fault_injection import faults as simple
 from raftify.testing.fault_injection.actors import FinalChecks, Supervisor, workload_clients
 from raftify.testing.fault_injection.context import (
@@ -100,7 +99,3 @@ def run_seed(seed: int, *, trace: Trace | None = None) -> RunReport:
         ]
 
     return run(config, KeyValueWorkload(), faults=(), actors=create_actors, trace=trace)
-
-
-if __name__ == "__main__":
-    sys.exit(main(run=run_seed, program="python -m tests.robustness.simulation.focused.run"))

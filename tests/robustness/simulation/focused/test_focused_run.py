@@ -6,7 +6,6 @@ import pytest
 
 from tests.robustness.simulation.focused.run import FOCUSES, run_seed
 
-pytestmark = [pytest.mark.randomized, pytest.mark.long]
 NAMES = [focus.fault.__name__ for focus in FOCUSES]
 
 

@@ -28,4 +28,4 @@ cd "$work"
 user/bin/python three_nodes.py
 user/bin/python three_nodes.py | grep "before: b'pear'"
 user/bin/raftify-cli describe metadata logs/1
-echo "release check passed"
+echo "the package works"

@@ -10,17 +10,17 @@ from contextlib import suppress
 from opentelemetry import trace
 
 from raftify import CommandFailed, Config, blocking
-from tests.objects.processes.tracing.store import Store
+from tests.integration.tracing.store import Store
 
 
 def instrument() -> None:
-    from tests.objects.processes.tracing.telemetry import instrument_http  # noqa: PLC0415
+    from tests.integration.tracing.telemetry import instrument_http  # noqa: PLC0415
 
     instrument_http()
 
 
 def main(mode: str, address: str, directory: str, url: str) -> None:
-    from tests.objects.processes.tracing.telemetry import set_provider  # noqa: PLC0415
+    from tests.integration.tracing.telemetry import set_provider  # noqa: PLC0415
 
     if not os.environ.get("PROVIDER_AT_IMPORT"):
         set_provider()

@@ -1,5 +1,5 @@
-# The supported systems and Python versions; see docs/guides/installation.md. Nothing is published.
-name: platforms
+# Nothing is published.
+name: ci
 
 on:
   push:
@@ -19,30 +19,47 @@ defaults:
     shell: bash
 
 jobs:
-  test:
+  linux:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - uses: astral-sh/setup-uv@v6
+      - run: PYTHON=python .ci/run
+
+  # The other supported systems and versions; see docs/guides/installation.md.
+  platforms:
     strategy:
       fail-fast: false
       matrix:
         os: [ubuntu-latest, macos-latest, windows-latest]
-        cell: ["3.11-lowest", "3.12", "3.13", "3.14-newest"]
+        python: ["3.12", "3.13", "3.14"]
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
-    env:
-      CELL: ${{ matrix.cell }}
     steps:
       # The tests compare files with expected output.
       - run: git config --global core.autocrlf false
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - id: cell
-        run: echo "python=${CELL%-*}" >> "$GITHUB_OUTPUT"
-      - uses: actions/setup-python@v6
+      - uses: astral-sh/setup-uv@v6
         with:
-          python-version: ${{ steps.cell.outputs.python }}
-      - run: PYTHON=python scripts/matrix.sh "$CELL"
+          python-version: ${{ matrix.python }}
+          activate-environment: true
+      - run: uv pip install --editable . --group test
+      - run: python -m examples.demo
+      - if: runner.os == 'Linux'
+        run: make test
+      # Many other tests use functions of Linux.
+      - if: runner.os != 'Linux'
+        run: python -m pytest tests/core tests/docs/test_readme.py tests/examples/test_three_nodes.py
 
-  release:
+  package:
     runs-on: ubuntu-latest
     timeout-minutes: 15
     steps:
@@ -52,7 +69,7 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: "3.14"
-      - run: make release-check
+      - run: make check-package
       - uses: actions/upload-artifact@v4
         with:
           name: dist

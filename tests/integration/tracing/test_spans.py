@@ -1,4 +1,4 @@
-"""The spans of calls and jobs in a simulated cluster. `processes/tracing/` has real processes."""
+"""The spans of calls and jobs in a simulated cluster. The other files have real processes."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftify.errors import UnsupportedCommand
 from raftify.objects.state.definition import definition_of
 from raftify.objects.tracing.spans import MAX_DEPTH, Providers, decode_context, encode_context
 from tests.objects.locks.depot import Depot, client_of, use
-from tests.objects.spans import Spans
+from tests.support.spans import Spans
 from tests.support.states import Members, all_records, replicated
 
 

@@ -19,9 +19,9 @@ from raftify.objects.processes import logs
 from raftify.objects.processes.channel import receive
 from raftify.objects.tracing import child_tracer, forwarding
 from raftify.objects.tracing.forwarding import AskProvider
+from tests.integration.tracing.store import Store
 from tests.objects.processes.single import single
-from tests.objects.processes.tracing.store import Store
-from tests.objects.spans import Spans
+from tests.support.spans import Spans
 
 pytestmark = pytest.mark.real
 

@@ -16,7 +16,7 @@ from opentelemetry import trace
 from raftify import State, command, context, effect, query
 
 if os.environ.get("PROVIDER_AT_IMPORT"):
-    from tests.objects.processes.tracing.telemetry import set_provider
+    from tests.integration.tracing.telemetry import set_provider
 
     set_provider()
 

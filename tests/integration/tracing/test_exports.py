@@ -12,10 +12,10 @@ from typing import Any
 import pytest
 
 from raftify import Client, ConfigError, Node
+from tests.integration.tracing import program as caller
+from tests.integration.tracing.receivers import Received, receivers
+from tests.integration.tracing.store import Store
 from tests.objects.processes.errands import SHORT, Errands
-from tests.objects.processes.tracing import program as caller
-from tests.objects.processes.tracing.receivers import Received, receivers
-from tests.objects.processes.tracing.store import Store
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.programs import output_of, program, read_until
@@ -69,7 +69,7 @@ def check_trace(received: Received) -> None:
     [
         ("threads", {}),
         ("children", {}),
-        pytest.param("children", {"PROVIDER_AT_IMPORT": "1"}, marks=pytest.mark.long),
+        pytest.param("children", {"PROVIDER_AT_IMPORT": "1"}, marks=pytest.mark.slow),
     ],
 )
 async def test_one_trace_has_all_spans_of_a_node(
@@ -79,7 +79,6 @@ async def test_one_trace_has_all_spans_of_a_node(
     check_trace(received)
 
 
-@pytest.mark.long
 async def test_one_function_configures_serve_and_its_children(
     received: Received, tmp_path: Path
 ) -> None:
@@ -122,7 +121,6 @@ def fail_to_set_up() -> None:
     raise OSError("the port is in use")
 
 
-@pytest.mark.long
 async def test_a_child_works_after_an_exception_of_its_setup(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -140,7 +138,6 @@ def set_up_slowly() -> None:
     time.sleep(SHORT + 2)
 
 
-@pytest.mark.long
 async def test_the_setup_does_not_count_for_the_timeout_of_an_effect(tmp_path: Path) -> None:
     address = free_address()
     log = str(tmp_path / "runs")
@@ -166,7 +163,6 @@ def test_a_setup_that_no_child_can_call_is_refused(tmp_path: Path, setup: Any) -
         )  # fmt: skip
 
 
-@pytest.mark.long
 async def test_serve_does_not_start_after_an_exception_of_its_setup(tmp_path: Path) -> None:
     address = free_address()
     async with CliProcess() as cli:

@@ -1,0 +1,21 @@
+"""The seeds that find the deliberate faults of scripts/mutation/faults pass without a fault.
+
+A real bug is often similar to one of these faults. `make mutants` renews the seeds.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from scripts.mutation.table import recorded_seeds
+from tests.robustness.simulation.kinds import load_run
+
+#: Seed 1 of these kinds finds half of the faults, so `make test` runs it.
+FAST = [("core", 1), ("full", 1), ("objects", 1), ("releases", 1)]
+SLOW = [pytest.param(*run, marks=pytest.mark.slow) for run in recorded_seeds() if run not in FAST]
+
+
+@pytest.mark.timeout(120)
+@pytest.mark.parametrize(("kind", "seed"), [*FAST, *SLOW])
+def test_a_recorded_seed_passes(kind: str, seed: int) -> None:
+    load_run(kind)(seed)
