@@ -17,7 +17,7 @@ refusal then has the converted records as notes (`add_note`). A member sends and
 Invariants:
 
 - A build follows all conversions, so it reads the records that the class will have.
-- A unique index has no duplicate: each entry is compared with the one before it.
+- A unique index has no duplicate without None: each entry is compared with the one before it.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ _ADVICE_AFTER_MIGRATION: Final = (
 )
 #: For a unique index whose key consists of new fields.
 NEW_KEY_ADVICE: Final = (
-    "Ship a release with the default None, which is not indexed, or with a migration that stores "
-    "different values"
+    "Ship a release with the default None, which is exempt from `unique`, or with a migration "
+    "that stores different values"
 )
 #: The limit for one record in a note.
 _MAX_NOTE_BYTES: Final = 2000
@@ -84,7 +84,7 @@ class BuildIndex(Pass):
             if key is None:
                 continue
             if self.index.is_unique:
-                if key in owners:
+                if key in owners and not self.index.allows_duplicates(key):
                     raise self.duplicate(work.view, record_key, owners[key])
                 owners[key] = record_key
             work.store(*IndexEntry(key, record_key).as_record(self.target))
@@ -136,10 +136,15 @@ class FindDuplicates(Pass):
         self._build = build
 
     def run(self, work: StepWork) -> None:
+        index = self._build.index
         previous = self._last_of_earlier_steps(work)
         for key, value in work.scan(self.source):
             entry = IndexEntry.from_record(b"", key, value)
-            if previous is not None and previous.key == entry.key:
+            if (
+                previous is not None
+                and previous.key == entry.key
+                and not index.allows_duplicates(entry.key)
+            ):
                 raise self._build.duplicate(work.view, entry.record_key, previous.record_key)
             previous = entry
 

@@ -17,6 +17,8 @@ MessagePack does not keep that order, so keys have a separate encoding:
 - A member of an enum is stored as its value if all values are `int` or all are `str`, and otherwise
   as its name.
 - A tuple is its encoded items, joined. So ("a", 5) is 61 00 00 81 05.
+- Only in an index, a key and each item of a tuple can be None, which is 00. Each other value there
+  begins with 01. This does not depend on the hint, so a field can become optional without a build.
 
 A `Literal` or a named tuple of these types is also supported. Another type of keys, such as `time`,
 raises ConfigError when the codec is built. A key of a wrong type raises TypeError, and so does NaN.
@@ -48,7 +50,7 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
@@ -85,6 +87,9 @@ _INFINITY: Final = b"\5"
 _WITHOUT_DIGITS: Final = {_MINUS_INFINITY: "-Infinity", _ZERO: "0", _INFINITY: "Infinity"}
 #: A whole `Decimal` with up to this number of digits returns as 100, and not as 1E+2.
 _MAX_PLAIN_DIGITS: Final = 100
+#: The first byte of each value in the key of an index.
+_NONE: Final = b"\0"
+_NOT_NONE: Final = b"\1"
 _NAN: Final = "NaN has no order, and is not equal to itself: use None for a missing number"
 
 
@@ -128,6 +133,7 @@ class _Part(NamedTuple):
     literals: tuple[object, ...] = ()
     #: The name of an enum in the key whose members cannot be compared, or "".
     unordered: str = ""
+    allows_none: bool = False
 
 
 def _pack_bytes(key: bytes) -> bytes:
@@ -271,6 +277,8 @@ _SIMPLE: Final = {
 
 def _pack(part: _Part, key: object) -> bytes:
     """Check the type of `key`, and return its bytes. Raise ValueError for another type."""
+    if key is None and part.allows_none:
+        return _NONE
     is_exact = type(key) is part.kind or real_class(type(key)) is part.kind
     if not is_exact and not _is_equivalent(part, key):
         raise ValueError(describe_wrong_type(part.kind.__name__, key, [part.kind]))
@@ -340,6 +348,34 @@ def _tuple_part(kind: type, parts: list[_Part], names: Sequence[str] = ()) -> _P
     layout = KeyLayout("tuple", [part.layout for part in parts], positions)
     unordered = next((part.unordered for part in parts if part.unordered), "")
     return _Part(kind, layout, pack, unpack, (*parts,), unordered=unordered)
+
+
+def _with_none(part: _Part) -> _Part:
+    """Return a codec that also accepts None, as the lowest value of the key and of each item."""
+    plain = _tuple_part(part.kind, [*map(_with_none, part.parts)]) if part.parts else part
+
+    def pack(key: object) -> bytes:
+        return _NOT_NONE + plain.pack(key)
+
+    def unpack(data: bytes, offset: int) -> tuple[Any, int]:
+        if data.startswith(_NONE, offset):
+            return None, offset + 1
+        return plain.unpack(data, offset + 1)
+
+    return part._replace(pack=pack, unpack=unpack, parts=plain.parts, allows_none=True)
+
+
+def has_none(key: object) -> bool:
+    """Return True if `key` is None, or a tuple that contains None at any depth."""
+    return key is None or (isinstance(key, tuple) and any(map(has_none, key)))
+
+
+def _prefixes_with_none(part: _Part, key: Any, before: bytes) -> Iterator[bytes]:
+    yield before + _NONE
+    before += _NOT_NONE
+    for position, item_part in enumerate(part.parts):
+        yield from _prefixes_with_none(item_part, key[position], before)
+        before += _pack(item_part, key[position])
 
 
 def _enum_part(kind: type, values: dict[str, int | str], members: dict[str, Any]) -> _Part:
@@ -531,3 +567,32 @@ class KeyCodec:
             return b"".join(map(_pack, self._part.parts, parts))
         except (ValueError, OverflowError) as error:
             raise TypeError(f"{self.place}: invalid prefix {parts!r:.60}: {error}") from None
+
+
+class IndexKeyCodec(KeyCodec):
+    """Encodes the keys of an index, in which each value can be None. `hint` has no None."""
+
+    def __init__(self, hint: Any, place: str) -> None:
+        super().__init__(hint, place)
+        self._part = _with_none(self._part)
+
+    def pack_prefix(self, *parts: object) -> bytes:
+        packed = super().pack_prefix(*parts)
+        return _NOT_NONE + packed if self._part.parts else packed
+
+    def lowest_without_none(self) -> bytes:
+        """Return the bound between the keys that begin with None and all others."""
+        bound = _NOT_NONE
+        part = self._part
+        while part.parts:
+            bound += _NOT_NONE
+            part = part.parts[0]
+        return bound
+
+    def incomparable_with(self, key: object) -> Iterator[bytes]:
+        """Yield the prefixes of the keys whose first difference from the valid `key` is a None.
+
+        They sort before `key`, but `<` is not true for them in SQL. For ("b", 5), they begin with
+        None or with ("b", None). ("a", None) is lower in SQL, too.
+        """
+        return _prefixes_with_none(self._part, key, b"")

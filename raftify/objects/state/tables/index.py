@@ -21,7 +21,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeVar, cast, overload
+from typing import TYPE_CHECKING, Any, Generic, NoReturn, TypeAlias, TypeVar, cast, overload
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_int, short_repr
@@ -31,11 +31,14 @@ from raftify.objects.state.tables.index_entries import IndexEntry
 from raftify.objects.state.tables.indexed_table import IndexedTable
 from raftify.objects.state.tables.table import K, TableKey, V, _checked
 from raftify.objects.store.records import after_prefix
+from raftify.objects.values.keys import has_none
 
-IndexKey = TypeVar("IndexKey", bound=TableKey)
-_First = TypeVar("_First", bound=TableKey)
-_Second = TypeVar("_Second", bound=TableKey)
-_Third = TypeVar("_Third", bound=TableKey)
+_OptionalKey: TypeAlias = "TableKey | tuple[_OptionalKey, ...] | None"
+
+IndexKey = TypeVar("IndexKey", bound=_OptionalKey)
+_First = TypeVar("_First", bound=_OptionalKey)
+_Second = TypeVar("_Second", bound=_OptionalKey)
+_Third = TypeVar("_Third", bound=_OptionalKey)
 _Text = TypeVar("_Text", str, bytes)
 
 
@@ -62,12 +65,13 @@ def index(
     Args:
         table: the name of the table in the class.
         key: returns a field or a tuple of fields, at any depth: `lambda u: (u.home.city, u.age)`.
-            They have the types of table keys. A record is not in the index if one of them is None,
-            or an object on the way is. This key and that of the record can have about 500 bytes
-            together.
+            They have the types of table keys. An optional field can also be None, which is the
+            lowest value. A field of a missing object counts as None. This key and that of the
+            record can have about 500 bytes together.
         unique: a command raises NotUnique at its end if it has given two records the same key. So
             it can swap two keys. An inner command raises at its own end, and the outer one can
             catch that. A direct change of `Site()` in a test raises at the next call of a method.
+            Any number of records can have the same key with None, as in SQL.
         where: only the records that meet this condition are in the index. It names a `bool`, also
             with `not`, or compares one field with a constant: `lambda u: u.role == Role.ADMIN`.
             `is` works for None, a bool and a member of an enum.
@@ -114,8 +118,11 @@ class Index(Generic[IndexKey, K, V]):
         self._entries = table._entries_of(definition)
 
     def __getitem__(self, key: IndexKey | None, /) -> Matches[IndexKey, K, V]:
-        """Select the records with this key. None matches no record, also as a part of a tuple."""
-        if key is None or (isinstance(key, tuple) and any(part is None for part in key)):
+        """Select the records with this key. None matches None, like `IS NULL` in SQL.
+
+        In a unique index, a key with None matches no record. So a missing token finds no user.
+        """
+        if self._entries.index.is_unique and has_none(key):
             return Matches(self, b"", b"", None)
         low = self._pack(key)
         return Matches(self, low, after_prefix(low), None)
@@ -127,16 +134,29 @@ class Index(Generic[IndexKey, K, V]):
     def between(
         self, start: IndexKey | None = None, stop: IndexKey | None = None
     ) -> Matches[IndexKey, K, V]:
-        """Select the records with `start <= key < stop`. None is an end of the index."""
+        """Select the records with `start <= key < stop`. None is an end of the index.
+
+        Without a bound, these are all records. A bound omits each record for which it would be
+        compared with None, like `<` in SQL. So a tuple with None cannot be a bound.
+        """
         prefix = self._entries.prefix
-        low = prefix if start is None else self._pack(start)
-        high = after_prefix(prefix) if stop is None else self._pack(stop)
+        low = prefix + self._keys.lowest_without_none()
+        high = after_prefix(prefix)
+        if start is None and stop is None:
+            return Matches(self, prefix, high, 0)
+        omitted: tuple[bytes, ...] = ()
+        if start is not None:
+            low = self._pack_bound(start)
+        if stop is not None:
+            high = self._pack_bound(stop)
+            omitted = tuple(prefix + each for each in self._keys.incomparable_with(stop))
         _checked(self._keys.check_range, start, stop)
-        is_whole = start is None and stop is None
-        return Matches(self, low, high, 0 if is_whole else None)
+        return Matches(self, low, high, None, omitted)
 
     @overload
     def with_prefix(self: Index[_Text, K, V], prefix: _Text, /) -> Matches[_Text, K, V]: ...
+    @overload
+    def with_prefix(self: Index[_Text | None, K, V], prefix: _Text, /) -> Matches[_Text, K, V]: ...
     @overload
     def with_prefix(
         self: Index[tuple[_First, _Second], K, V], first: _First, /
@@ -147,7 +167,7 @@ class Index(Generic[IndexKey, K, V]):
     ) -> Matches[tuple[_First, _Second, _Third], K, V]: ...
     def with_prefix(self, /, *parts: object) -> Matches[Any, K, V]:
         """Select the keys that begin with a text, or with the given parts of a tuple."""
-        if any(part is None for part in parts):
+        if has_none(parts) and not self._keys.layout.parts:  # no text begins with None
             return Matches(self, b"", b"", None)
         low = self._entries.prefix + _checked(self._keys.pack_prefix, *parts)
         return Matches(self, low, after_prefix(low), len(parts))
@@ -176,6 +196,15 @@ class Index(Generic[IndexKey, K, V]):
     def _pack(self, key: object) -> bytes:
         return self._entries.prefix + _checked(self._keys.pack, key)
 
+    def _pack_bound(self, key: object) -> bytes:
+        if has_none(key):
+            raise mistake(
+                f"{self._keys.place}: the bound {short_repr(key)} contains None. For an open end, "
+                "pass a value such as `date.min`. To select None, use `with_prefix`",
+                TypeError,
+            )
+        return self._pack(key)
+
 
 class Matches(Generic[IndexKey, K, V]):
     """The records that an `Index` has selected. Each use reads them again, on demand.
@@ -186,18 +215,26 @@ class Matches(Generic[IndexKey, K, V]):
     """
 
     def __init__(
-        self, source: Index[IndexKey, K, V], low: bytes, high: bytes, common: int | None, /
+        self,
+        source: Index[IndexKey, K, V],
+        low: bytes,
+        high: bytes,
+        common: int | None,
+        omitted: tuple[bytes, ...] = (),
+        /,
     ) -> None:
         self._index = source
         self._low = low
         self._high = high
         #: The argument for `KeyCodec.check_order`, or None if the keys are known to have an order.
         self._common = common
+        #: The prefixes of the entries in the range that do not match.
+        self._omitted = omitted
 
     def scan(
         self,
         *,
-        after: tuple[IndexKey, K] | None = None,
+        after: tuple[IndexKey | None, K] | None = None,
         reverse: bool = False,
         limit: int | None = None,
     ) -> Iterator[tuple[K, V]]:
@@ -264,7 +301,7 @@ class Matches(Generic[IndexKey, K, V]):
         if not self._index._entries.index.is_unique:  # the keys of the records decide a tie
             _checked(self._index._table._keys.check_order)
 
-    def _position(self, after: tuple[IndexKey, K]) -> bytes:
+    def _position(self, after: tuple[IndexKey | None, K]) -> bytes:
         """Return the stored key of the entry that `after` names."""
         if not isinstance(after, tuple) or len(after) != 2:
             raise mistake(
@@ -280,7 +317,10 @@ class Matches(Generic[IndexKey, K, V]):
         table = self._index._table
         table._check_open()
         table._follow()
-        return self._index._entries.scan(low, high, reverse=reverse)
+        found = self._index._entries.scan(low, high, reverse=reverse)
+        if self._omitted:
+            return (entry for entry in found if not entry[0].startswith(self._omitted))
+        return found
 
     def _records(
         self, low: bytes, high: bytes, *, reverse: bool = False, is_loop: bool = True

@@ -42,7 +42,7 @@ from raftify.objects.values.comparison import reads_keys
 from raftify.objects.values.forms.aliases import split_alias
 from raftify.objects.values.forms.hints import attribute_hints, plain_hint, without_none
 from raftify.objects.values.forms.resolution import hints_of
-from raftify.objects.values.keys import KeyCodec
+from raftify.objects.values.keys import IndexKeyCodec, KeyCodec, has_none
 from raftify.objects.values.shape import Field
 
 #: The values of a record that decide its entry: those of the key, and then that of the condition.
@@ -156,7 +156,7 @@ class IndexDefinition:
         columns = [self._column(path) for path in (traced if self._is_compound else [traced])]
         self._key_length = len(columns)
         hints: Any = tuple(column.hint for column in columns)
-        self.keys = KeyCodec(tuple[hints] if self._is_compound else hints[0], place)
+        self.keys = IndexKeyCodec(tuple[hints] if self._is_compound else hints[0], place)
         names = ", ".join(column.stored_name for column in columns)
         if self._is_compound and len(columns) == 1:
             names += ","  # a tuple with one item has another layout than that item
@@ -187,10 +187,11 @@ class IndexDefinition:
         if parts is None or (self.condition and parts[self._key_length] != self._wanted):
             return None
         key = parts[: self._key_length]
-        for part in key:
-            if part is None:
-                return None
         return self.keys.pack_private(key if self._is_compound else key[0])
+
+    def allows_duplicates(self, key: bytes) -> bool:
+        """Return True if a unique index accepts this encoded key twice, as SQL does with NULL."""
+        return has_none(self.keys.unpack(key))
 
     def check_size(self, key: bytes, record_key: bytes) -> None:
         """Raise TypeError if the store cannot hold the entry with these two encoded keys."""
@@ -297,16 +298,25 @@ def _check_hint(index: IndexDefinition, arguments: tuple[Any, ...]) -> None:
     assert table.key is not None
     is_right = (
         len(arguments) == 3
-        and _is_hint_of(index.keys, arguments[0])
+        and _is_hint_of(index.keys, _required(arguments[0], index.place))
         and _is_hint_of(table.key, arguments[1])
         and _covers(arguments[2], table.codec.hint, index.place)
     )
     if not is_right:
         names = ", ".join(map(_name_of, (index.keys.hint, table.key.hint, table.codec.hint)))
         raise ConfigError(
-            f"{index.place} needs the hint Index[{names}]: the type of its key without None, and "
+            f"{index.place} needs the hint Index[{names}]: the type of its key, and "
             "the types of the keys and values of the table"
         )
+
+
+def _required(hint: Any, place: str) -> Any:
+    """Return the hint of a key without None, also in the items of a tuple."""
+    hint = without_none(hint, place)
+    if get_origin(hint) is not tuple:
+        return hint
+    items: Any = tuple(without_none(item, place) for item in get_args(hint))
+    return tuple[items]
 
 
 def _is_hint_of(keys: KeyCodec, hint: Any) -> bool:

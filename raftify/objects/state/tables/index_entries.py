@@ -4,7 +4,7 @@ An entry is a record of the framework. Its key is the prefix of the index, the k
 the key of the record. So the entries are in the order of both keys, and those with one key in the
 index are one range. The value is the length of the key in the index, so that the key of the record
 can be found without decoding. For example, the user 7 with the name "a" has the entry
-`prefix 61 00 00 81 07` with the value 3.
+`prefix 01 61 00 00 81 07` with the value 4.
 
 Entries are no `Table`, because they need less and behave differently. They have no count, a
 savepoint does not undo them, and a loop sees them as they were at its start. For the last rule, a

@@ -372,7 +372,8 @@ class IndexedTable(Table[K, V]):
         """Raise NotUnique if two records have one of the keys in `_unchecked[start:]`."""
         stop = len(self._unchecked)
         for entries, key in dict.fromkeys(self._unchecked[start:]):
-            if found := self._duplicate(entries, key):
+            found = self._duplicate(entries, key)
+            if found and not entries.index.allows_duplicates(key):
                 for entry in found:
                     self._check_not_damaged(entries, entry)
                 first, second = (self._field.place(self._stored_key(entry)) for entry in found)

@@ -3,7 +3,7 @@
 A table can be larger than the memory, but a command must be able to use it like a dict. So a
 `Table` object exists only for one transaction. It reads records on demand, and keeps its changes in
 memory until the transaction collects them. Scans are in key order, and a key that does not match
-the type hint ends the command or read (`mistake`). Only a lookup of None is a miss, as in a dict
+the type hint ends the command or read (`mistake`). Only a lookup with None is a miss, as in a dict
 and in SQL, because an optional argument can be None.
 
 For example, a command runs `self.accounts["a"].balance += 1`. The table decodes the record, and
@@ -60,6 +60,7 @@ from raftify.objects.state.context import Scope, used_after_end
 from raftify.objects.state.jobs.effects import mistake
 from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import COUNT, MAX_KEY_BYTES, Changes, after_prefix
+from raftify.objects.values.keys import has_none
 from raftify.objects.values.shape import Field
 
 TableKey: TypeAlias = "str | bytes | float | Decimal | UUID | date | Enum | tuple[TableKey, ...]"
@@ -94,7 +95,7 @@ class Table(MutableMapping[K, V]):
     - A read fails if it changes the table or a value. It can scan any number of records.
     - A loop can change the table. It visits the keys that existed at its start, and that were not
       deleted since.
-    - A lookup of None finds no record.
+    - A lookup of None finds no record, also if None is a part of a tuple or of a prefix.
     - `copy` and `|` read all records, and return a dict.
     - `popitem` fails, because the order of insertion is not stored. Use `first` or `last`.
 
@@ -152,7 +153,7 @@ class Table(MutableMapping[K, V]):
         self._version += 1
 
     def __getitem__(self, key: K | None, /) -> V:
-        if key is None:
+        if has_none(key):
             self._check_open()
             raise KeyError(key)
         packed = self._pack(key)
@@ -165,7 +166,7 @@ class Table(MutableMapping[K, V]):
         raise KeyError(key)
 
     def __contains__(self, key: object, /) -> bool:
-        if key is None:
+        if has_none(key):
             self._check_open()
             return False
         return self._exists(self._pack(key))
@@ -187,7 +188,7 @@ class Table(MutableMapping[K, V]):
         self._values[packed] = value
 
     def __delitem__(self, key: K | None, /) -> None:
-        if key is None:
+        if has_none(key):
             self._check_open()
             raise KeyError(key)
         packed = self._pack(key)
@@ -312,6 +313,8 @@ class Table(MutableMapping[K, V]):
     ) -> Iterator[tuple[Any, V]]:
         """Like `scan`, for the keys that begin with a text, or with the given parts of a tuple."""
         self._check_open()
+        if has_none(parts):
+            return iter(())
         low = self._field.prefix + _checked(self._keys.pack_prefix, *parts)
         if reverse or limit is not None:
             _checked(self._keys.check_order, len(parts))
