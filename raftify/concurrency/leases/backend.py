@@ -33,6 +33,7 @@ from typing import Any, Final, Generic, Literal, Protocol, TypeVar
 
 from raftify.concurrency.backoff import Backoff
 from raftify.errors import (
+    CodeUnavailable,
     OutcomeUnknown,
     Overloaded,
     QuotaExceeded,
@@ -40,6 +41,7 @@ from raftify.errors import (
     Upgrading,
     is_retryable,
 )
+from raftify.errors.reasons import ErrorReason
 
 R = TypeVar("R")
 
@@ -205,5 +207,6 @@ async def finish_releases() -> None:
 
 def is_temporary(error: RaftifyError) -> bool:
     """Return True if a call that is safe to repeat can succeed later, after this error."""
-    can_pass = isinstance(error, OutcomeUnknown | Overloaded | QuotaExceeded | Upgrading)
-    return can_pass or is_retryable(error)
+    if isinstance(error, CodeUnavailable | OutcomeUnknown | Overloaded | QuotaExceeded | Upgrading):
+        return True
+    return error.reason is ErrorReason.MIXED_RELEASES or is_retryable(error)

@@ -14,12 +14,14 @@ from raftify.errors.arguments import MAX_SECONDS, short_repr
 MIN_TTL: Final = 0.1
 
 
-def check_seconds(name: str, value: object, minimum: float = 0) -> float:
+def check_seconds(
+    name: str, value: object, minimum: float = 0, maximum: float = MAX_SECONDS
+) -> float:
     """Return the argument `name`, or raise ConfigError if it is not a valid number of seconds."""
     is_bool = isinstance(value, bool)
-    if is_bool or not isinstance(value, int | float) or not minimum <= value <= MAX_SECONDS:
+    if is_bool or not isinstance(value, int | float) or not minimum <= value <= maximum:
         raise ConfigError(
-            f"{name} must be {minimum} to {MAX_SECONDS:.0f} seconds, not {short_repr(value)}"
+            f"{name} must be {minimum} to {maximum:.0f} seconds, not {short_repr(value)}"
         )
     return value
 

@@ -552,9 +552,10 @@ class StateCaller(Generic[S]):
 
         Args:
             name: 1 to 200 bytes.
-            ttl: seconds for which a holder keeps the lock after its last renewal. The pause of an
-                upgrade does not count.
+            ttl: seconds for which a holder keeps the lock after its last renewal, from 0.1 to
+                3600. A longer outage or pause of an upgrade ends the lock.
             wait: maximum seconds to wait for other holders; 0 for one try, None for no limit.
+                Without a limit, it also waits while the cluster is down, overloaded or upgrading.
 
         Raises:
             ConfigError: an argument is invalid, or the class has no `Locks`. The `with` statement

@@ -18,8 +18,7 @@ Invariants:
 
 - The calls of this module have no idempotency key and no fence, and its reads are linearizable,
   whatever options the program has set.
-- During the pause of an upgrade, a renewal succeeds only if a read shows that the cluster will give
-  the record a new TTL.
+- A wait without a limit outlasts an outage, so that a standby does not end with the holder.
 """
 
 from __future__ import annotations
@@ -32,12 +31,22 @@ from functools import partial
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar
 from weakref import WeakValueDictionary
 
-from raftify.concurrency.leases.backend import BlockEnd, LeaseBackend
+from raftify.concurrency.backoff import Backoff
+from raftify.concurrency.leases.backend import LOGGER, BlockEnd, LeaseBackend, is_temporary
 from raftify.concurrency.leases.lease import Lease, LeaseValidity
 from raftify.concurrency.leases.locks import FairLock, LockRequest
-from raftify.errors import LeaseLost, LocalApplyPending, NodeStopped, RaftifyError, Upgrading
+from raftify.concurrency.leases.waits import MIN_TTL, check_seconds
+from raftify.errors import (
+    LeaseLost,
+    LocalApplyPending,
+    NodeStopped,
+    PeerRejected,
+    QuotaExceeded,
+    RaftifyError,
+)
 from raftify.objects.leader.calls.fences import fence_header
 from raftify.objects.state.bases.locks import (
+    MAX_TTL,
     SECRET_BYTES,
     LockKey,
     LockRecord,
@@ -151,7 +160,7 @@ class StateLock(FairLock[HeldLock[S]]):
     """The result of `StateCaller.lock`."""
 
     def __init__(self, caller: LockCaller, name: str, ttl: float, wait: float | None) -> None:
-        super().__init__(check_lock_name(name), ttl, wait)
+        super().__init__(check_lock_name(name), check_seconds("ttl", ttl, MIN_TTL, MAX_TTL), wait)
         self._caller = caller
 
     def _lock_id(self) -> object:
@@ -159,6 +168,21 @@ class StateLock(FairLock[HeldLock[S]]):
 
     async def _request(self) -> LockRequest[HeldLock[S]]:
         backend = self._caller._lock_backend()
+        backoff: Backoff | None = None
+        while True:
+            try:
+                return await self._request_once(backend)
+            except RaftifyError as error:
+                needs_operator = isinstance(error, PeerRejected | QuotaExceeded)
+                if self._wait is not None or needs_operator or not is_temporary(error):
+                    raise
+                if backoff is None:
+                    LOGGER.warning("cannot request %s; retrying: %s", self._what, error)
+                    backoff = Backoff(backend.random)
+            await asyncio.sleep(backoff.next_delay())
+            backend.check_open()
+
+    async def _request_once(self, backend: LockBackend) -> LockRequest[HeldLock[S]]:
         caller = self._caller._only_timeout()
         name = self._name
         secret = backend.random.randbytes(SECRET_BYTES)
@@ -202,14 +226,7 @@ class LockBackend(LeaseBackend["OwnLock"]):
     async def renew(self, records: list[OwnLock], timeout: float) -> list[OwnLock]:
         caller = records[0].caller.with_options(timeout=timeout)
         contenders = [(record.key, record.secret) for record in records]
-        try:
-            tokens = {*await _call(caller, Locks.raftify_renew_locks, contenders)}
-        except Upgrading:
-            keys = [record.key for record in records]
-            interrupted = await caller.read(Locks.raftify_interrupted_locks, keys)
-            if interrupted is None:
-                raise
-            tokens = {*interrupted}
+        tokens = {*await _call(caller, Locks.raftify_renew_locks, contenders)}
         return [record for record in records if record.token in tokens]
 
 

@@ -74,7 +74,6 @@ _DEPTH_KEY: Final = "raftify-depth"
 #: awaited, so the trace of its request would never end.
 _UNTRACED: Final = (
     ".raftify_renew_locks",
-    ".raftify_interrupted_locks",
     ".raftify_lock_turn",
     ".raftify_pass_expired",
 )

@@ -321,10 +321,10 @@ async def test_a_failed_release_is_no_loss_and_is_repeated(site: Site) -> None:
 
 
 @both_kinds
-async def test_a_request_fails_without_a_cluster(site: Site) -> None:
+async def test_a_request_with_a_limit_fails_without_a_cluster(site: Site) -> None:
     site.world.network.isolate("client1")
     with pytest.raises(Rejected):
-        await use(site.lock("a"))
+        await use(site.lock("a", wait=5))
 
 
 @both_kinds

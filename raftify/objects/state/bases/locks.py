@@ -11,12 +11,10 @@ request a lock, and the process of 7 dies. Token 9 waits until the deadline of 7
 record, and holds the lock. A name can also be used only once. So about once a minute, the requests
 search the table in small steps, and delete the expired records of all names.
 
-No client can renew during the pause of an upgrade. So a record stores the `Head.paused` of its last
-renewal. If that value has changed, the record is *interrupted*: the next command that examines it
-gives it a whole new TTL. A holder that reads this state can therefore rely on its lock for one more
-TTL, however long the pause takes.
+No client can renew during the pause of an upgrade. So a pause that is longer than the TTL ends the
+lock, like each other outage.
 
-A recovery or a restore can lose data that a holder has read. So a record also stores the
+A recovery or a restore can lose data that a holder has read. So a record stores the
 `Head.recoveries` of its request. If that value has changed, the record is *obsolete*: its client
 has lost the lock, and the others wait only until its deadline.
 
@@ -27,8 +25,7 @@ Invariants:
 
 - A new record has a higher token than all others, so a holder stays the holder until its record is
   deleted or obsolete.
-- Without its secret, these commands delete a record only after its deadline, and never while it is
-  interrupted.
+- Without its secret, these commands delete a record only after its deadline.
 - Only a request enlarges the data. All other commands work when the quota is reached.
 """
 
@@ -57,6 +54,8 @@ LOCK_TABLE: Final = "raftify_locks"
 LOCK_FIELDS: Final = (LOCK_TABLE, "raftify_lock_search")
 #: The bytes of the secret of a request, and of its stored hash.
 SECRET_BYTES: Final = 16
+#: The longest TTL in seconds. No command frees the lock of a dead holder earlier.
+MAX_TTL: Final = 3600
 #: The longest name of a lock in bytes. A key must have room for it, even if each byte is escaped.
 _MAX_NAME_BYTES: Final = 200
 #: The longest name of a holder's process in bytes. A host name has at most 255.
@@ -78,7 +77,6 @@ class LockRecord(NamedTuple):
     Attributes:
         process: its host name and process id.
         deadline: in seconds of `context().elapsed`.
-        paused: `Head.paused` when the deadline was set.
         recoveries: `Head.recoveries` at its request.
         proof: the hash of its secret.
     """
@@ -86,7 +84,6 @@ class LockRecord(NamedTuple):
     process: str
     ttl: float
     deadline: float
-    paused: float
     recoveries: int
     proof: bytes
 
@@ -156,7 +153,7 @@ class Locks(State):
             if name in holders:
                 waiters[name] += 1
             else:
-                seconds = record.ttl if clock.is_interrupted(record) else clock.remaining(record)
+                seconds = clock.remaining(record)
                 holders[name] = LockHolder(name, token, record.process, round(seconds, 3), 0)
         return [replace(holder, waiters=waiters[name]) for name, holder in holders.items()]
 
@@ -164,7 +161,7 @@ class Locks(State):
     def raftify_request_lock(self, name: str, ttl: float, process: str, secret: bytes) -> LockTurn:
         """Add a contender, and return its place."""
         check_lock_name(name)
-        check_seconds("ttl", ttl, MIN_TTL)
+        check_seconds("ttl", ttl, MIN_TTL, MAX_TTL)
         if len(process.encode()) > _MAX_PROCESS_BYTES:
             raise ConfigError(f"process can have at most {_MAX_PROCESS_BYTES} bytes")
         clock = _LockClock(self)
@@ -172,7 +169,7 @@ class Locks(State):
         token = context().revision
         deadline = clock.now + ttl
         proof = _proof_of(secret)
-        record = LockRecord(process, ttl, deadline, clock.paused, clock.recoveries, proof)
+        record = LockRecord(process, ttl, deadline, clock.recoveries, proof)
         self.raftify_locks[name, token] = record
         return _pass_expired(self, name, token, clock)
 
@@ -195,7 +192,8 @@ class Locks(State):
     @command(raises=(ConfigError,))
     def raftify_renew_locks(self, contenders: list[tuple[LockKey, bytes]]) -> list[int]:
         """Renew the contenders that exist and have these secrets. Return their tokens."""
-        _check_batch(len(contenders))
+        if (size := len(contenders)) > RENEWAL_BATCH:
+            raise ConfigError(f"one call can name at most {RENEWAL_BATCH} contenders, not {size}")
         clock = _LockClock(self)
         tokens = []
         for key, secret in contenders:
@@ -204,16 +202,6 @@ class Locks(State):
                 self.raftify_locks[key] = clock.renewed(record)
                 tokens.append(key[1])
         return tokens
-
-    @query(raises=(ConfigError,))
-    def raftify_interrupted_locks(self, keys: list[LockKey]) -> list[int] | None:
-        """Return the tokens of the contenders that exist, or None unless all are interrupted."""
-        _check_batch(len(keys))
-        clock = _LockClock(self)
-        records = {key: record for key in keys if (record := _current_record(self, key, clock))}
-        if not all(map(clock.is_interrupted, records.values())):
-            return None
-        return [token for _, token in records]
 
     @command
     def raftify_release_lock(self, name: str, token: int | None, secret: bytes) -> bool:
@@ -272,11 +260,6 @@ def _check_names(kind: type) -> None:
             )
 
 
-def _check_batch(size: int) -> None:
-    if size > RENEWAL_BATCH:
-        raise ConfigError(f"one call can name at most {RENEWAL_BATCH} contenders, not {size}")
-
-
 def _proof_of(secret: bytes) -> bytes:
     return sha256(secret).digest()[:SECRET_BYTES]
 
@@ -291,22 +274,17 @@ class _LockClock:
 
     def __init__(self, state: Locks) -> None:
         self.now = _elapsed()
-        head = read_head(state._raftify_transaction.view)
-        self.paused = head.paused
-        self.recoveries = head.recoveries
+        self.recoveries = read_head(state._raftify_transaction.view).recoveries
 
     def is_obsolete(self, record: LockRecord) -> bool:
         return record.recoveries != self.recoveries
-
-    def is_interrupted(self, record: LockRecord) -> bool:
-        return record.paused != self.paused
 
     def remaining(self, record: LockRecord) -> float:
         """Return the seconds until the deadline of `record`, or 0 after it."""
         return max(record.deadline - self.now, 0.0)
 
     def renewed(self, record: LockRecord) -> LockRecord:
-        return record._replace(deadline=self.now + record.ttl, paused=self.paused)
+        return record._replace(deadline=self.now + record.ttl)
 
 
 def _current_record(state: Locks, key: LockKey, clock: _LockClock) -> LockRecord | None:
@@ -315,26 +293,13 @@ def _current_record(state: Locks, key: LockKey, clock: _LockClock) -> LockRecord
     return None if record is None or clock.is_obsolete(record) else record
 
 
-def _examine(state: Locks, key: LockKey, record: LockRecord, clock: _LockClock) -> bool:
-    """Renew an interrupted record, or delete an expired one. Return False if it is neither."""
-    if clock.is_interrupted(record):
-        state.raftify_locks[key] = clock.renewed(record)
-    elif not clock.remaining(record):
-        del state.raftify_locks[key]
-    else:
-        return False
-    return True
-
-
 def _pass_expired(state: Locks, name: str, token: int, clock: _LockClock) -> LockTurn:
-    """Examine the contenders before `token`, back to the first live one. Return its new place.
-
-    All interrupted records get their TTL now. Otherwise each dead waiter would take one more TTL.
-    """
+    """Delete the contenders before `token`, back to the first live one. Return its new place."""
     earlier = state.raftify_locks.scan((name, 0), (name, token), reverse=True, limit=_MAX_EXAMINED)
     for key, record in earlier:
-        if not _examine(state, key, record, clock):
+        if clock.remaining(record):
             break
+        del state.raftify_locks[key]
     return _turn_of(state, name, token, clock)
 
 
@@ -342,8 +307,7 @@ def _turn_of(state: Locks, name: str, token: int, clock: _LockClock) -> LockTurn
     revision = context().revision
     earlier = state.raftify_locks.scan((name, 0), (name, token), reverse=True, limit=1)
     for (_, blocker), record in earlier:
-        seconds = 0.0 if clock.is_interrupted(record) else clock.remaining(record)
-        return LockTurn(token, revision, blocker, seconds)
+        return LockTurn(token, revision, blocker, clock.remaining(record))
     return LockTurn(token, revision)
 
 
@@ -359,4 +323,5 @@ def _continue_search(state: Locks, clock: _LockClock) -> None:
     else:
         state.raftify_lock_search = (clock.now + _SEARCH_INTERVAL, _FIRST_KEY)
     for key, record in found:
-        _examine(state, key, record, clock)
+        if not clock.remaining(record):
+            del state.raftify_locks[key]
