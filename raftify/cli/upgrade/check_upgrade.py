@@ -78,6 +78,7 @@ class TrialOutcome:
     Attributes:
         passes: their labels. Without a pass, the commands do not wait.
         skipped: see `Plan.skipped`.
+        records_before, records_after: the number of records of each table, by its stored name.
         cpu_seconds: of the steps, and of their writes to the copy.
         log_bytes: the size of the steps in the log.
         growth_bytes: the largest growth of the file of the records.
@@ -90,6 +91,8 @@ class TrialOutcome:
     version: int | None = None
     passes: list[str] = field(default_factory=list)
     skipped: list[str] = field(default_factory=list)
+    records_before: dict[str, int] = field(default_factory=dict)
+    records_after: dict[str, int] = field(default_factory=dict)
     cpu_seconds: float = 0.0
     log_bytes: int = 0
     growth_bytes: int = 0
@@ -309,6 +312,10 @@ def _describe(state: str, outcome: TrialOutcome, space: dict[str, int | None]) -
     lines = [f"{state} (version {outcome.version}) can follow version {outcome.stored_version}."]
     lines += [f"Pass {number}: {label}" for number, label in enumerate(outcome.passes, 1)]
     lines += [f"Skipped: {phrase}" for phrase in outcome.skipped]
+    for name in sorted(outcome.records_before | outcome.records_after):
+        before = _count_text(outcome.records_before.get(name))
+        after = _count_text(outcome.records_after.get(name))
+        lines.append(f"Records in `{name}`: {before} before, {after} after")
     if outcome.passes:
         known = [free for free in space.values() if free is not None]
         room = f"; the fullest one has {format_bytes(min(known))} for it" if known else ""
@@ -323,3 +330,7 @@ def _describe(state: str, outcome: TrialOutcome, space: dict[str, int | None]) -
     if outcome.held_jobs:
         lines.append(_HELD_ADVICE)
     return [*lines, f"Way back: {outcome.way_back_text}"]
+
+
+def _count_text(count: int | None) -> str:
+    return "no table" if count is None else f"{count:,}"

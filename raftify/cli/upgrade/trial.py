@@ -37,6 +37,7 @@ from raftify.objects.api.rebuild import upgrade_copy
 from raftify.objects.jobs.releases import count_held_jobs
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.state import State
+from raftify.objects.store.records import COUNT, SHAPE, field_prefix
 from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.steps import Upgrade
 from raftify.objects.upgrades.way_back import way_back
@@ -64,6 +65,7 @@ class _Trial:
             raise ConfigError("the source has no data of a State class: check the file or ADDR")
         plan = self._upgrade.plan(self._replica.shape)
         outcome = TrialOutcome("", plan.stored.version, self._definition.shape.version)
+        outcome.records_before = self._count_records()
         try:
             self._run_steps(outcome)
         except UpgradeRefused as refusal:
@@ -76,11 +78,23 @@ class _Trial:
         back = way_back(self._definition, plan)
         outcome.passes = [each.label for each in plan.passes]
         outcome.skipped = plan.skipped
+        outcome.records_after = self._count_records()
         outcome.way_back = back.kind
         outcome.way_back_conditions = [*back.conditions]
         outcome.way_back_text = str(back)
         outcome.held_jobs = self._count_held_jobs()
         return outcome
+
+    def _count_records(self) -> dict[str, int]:
+        """Return the number of records of each stored table."""
+        counts = {}
+        with closing(self._replica.reader()) as view:
+            stored = self._upgrade.plan(view.get(SHAPE)).stored
+            for name, layout in stored.fields.items():
+                if layout.key is not None:
+                    prefix = stored.moves.get(name) or field_prefix(name)
+                    counts[name] = int(view.get(COUNT + prefix) or 0)
+        return counts
 
     def _count_held_jobs(self) -> dict[str, int]:
         with closing(self._replica.reader()) as view:

@@ -11,9 +11,11 @@ the steps shrink until one consists of that record, and the refusal can name its
 Invariants:
 
 - Only a step with one record fails by a check of the transaction.
-- A method that stores fewer records than it gets is refused, unless it has `shrinks=True`.
-  Otherwise two old keys that become one new key would lose a record without an error. A record
-  that is stored in two tables counts once. The refusal names the first key that has added none.
+- If its source is replaced or dropped, a method that stores fewer records than it gets is refused,
+  unless it has `shrinks=True`. Otherwise two old keys that become one new key would lose a record
+  without an error. A record that is stored in two tables counts once.
+- A replaced field loses all its data only if `drops` names it. No method uses it before its own.
+- If its source stays, a method that changes its record is refused, because no pass stores that.
 - Each failure is logged with its stack. The refusal has the class of an exception and its place,
   but not its text, which can contain the values of a record.
 """
@@ -65,11 +67,22 @@ class _Transaction(StateTransaction):
         self.key: object = _NO_KEY
         #: The number of the records that the method has added to each target, in its last step.
         self.added: list[int] | None = None
+        #: Why the code of the method refuses the upgrade, although it may have raised no error.
+        self.misuse = ""
         self._owner = owner
 
     def convert(self) -> None:
         self._function = self._owner.function  # its definition is the place of a failed check
         self._owner.call(self)
+
+    def load(self, name: str) -> object:
+        stored_name = self.definition.fields[name].stored_name
+        if stored_name in self._owner.later_sources:
+            self.misuse = (
+                f"it uses `self.{name}`, which has none of its old data yet. Put the method with "
+                f'`@each("{stored_name}")` before this one'
+            )
+        return super().load(name)
 
     def error(self, reason: str) -> RaftifyError:
         return CommandFailed(reason)
@@ -87,12 +100,14 @@ class RunMigration(Pass):
 
     Attributes:
         is_source_converted: an earlier migration of the plan can have written the source.
+        replaced: the stored name of the source if the migration declares it again, or "".
+        later_sources: those of the methods of the same migration that run after this one.
     """
 
     def __init__(
         self,
         kind: type[Migration],
-        function: Callable[..., None],
+        function: Callable[..., Any],
         prefixes: Mapping[str, bytes],
         source: bytes = b"",
         *,
@@ -101,6 +116,8 @@ class RunMigration(Pass):
         super().__init__(f"the migration {kind.__name__}.{function.__name__}", source)
         self.function = function
         self.is_source_converted = False
+        self.replaced = ""
+        self.later_sources: set[str] = set()
         self._kind = kind
         self._definition = copy.copy(definition_of(kind))
         self._definition.is_for_tests = is_for_tests
@@ -145,6 +162,8 @@ class RunMigration(Pass):
                 work.position = structs.replace(work.position, most=work.count // 2)
             else:
                 break
+        if transaction.misuse:
+            raise self.refusal(transaction.misuse)
         if outside is not None and (name := outside.changed_name()):
             raise self.refusal(
                 f"it changes {name}, but a step can run again, or continue in another process. "
@@ -162,6 +181,8 @@ class RunMigration(Pass):
             log_failure(self.label, error, str(refusal), self.function)
             return refusal
         place = log_failure(self.label, error, "", self.function)
+        if transaction.misuse:
+            return self.refusal(transaction.misuse)
         if isinstance(error, AttributeError) and type(error.obj) is self._kind:
             # The record is not the cause, so the refusal has no key.
             problem = with_place(f"it uses `self.{error.name}`", place)
@@ -172,6 +193,8 @@ class RunMigration(Pass):
             )
         problem = with_place(f"it raised {type(error).__name__}", place)
         advice = self._record_advice() if key else "Ship a corrected migration"
+        if isinstance(error, KeyError) and self.replaced:
+            advice += f". Note that `{self.replaced}` begins empty in this migration"
         return self.refusal(f"{problem}, and the log has the stack. {advice}", key)
 
     def _record_advice(self) -> str:
@@ -207,41 +230,89 @@ class RunEach(RunMigration):
         fields = self._definition.fields.values()
         same = [field.name for field in fields if field.stored_name == method.source]
         self._targets = same or [field.name for field in fields]
+        self.replaced = method.source if same else ""
+        self._keeps_source = kind._raftify_keeps(method.source)
+        drops_a_part = any(path.startswith(f"{method.source}.") for path in kind._raftify_drops)
+        self._is_counted = (drops_a_part or not self._keeps_source) and not method.shrinks
+        #: Only `drops` deletes all data of a field, so `shrinks` does not allow that.
+        self._needs_data = bool(same) and method.source not in kind._raftify_drops
 
     def run(self, work: StepWork) -> None:
         added = self._run_step(work).added
         count = work.position.done + work.count
         if added is not None and (stored := _arrived(added, count)) < count:
-            problem = f"it got {count:,} records, but added only {stored:,}"
-            if key := work.position.without_record:
-                problem += (
-                    ". This is the first key that has added none, so it may have replaced the "
-                    f"record of an earlier key. {self._record_advice()}"
-                )
-            else:
-                problem += ". Two keys may have become one: ship a corrected migration"
-            advice = "Only a method that filters or merges on purpose needs `shrinks=True`"
-            raise self.refusal(f"{problem}. {advice}", key)
+            raise self._loss(count, stored, work.position.without_record)
+
+    def _loss(self, count: int, stored: int, key: str) -> UpgradeRefused:
+        """Return the refusal for missing records. `key` is the first that has added none, or ""."""
+        problem = f"it got {count:,} records, but added only {stored:,}"
+        if self.replaced:
+            problem += f" to `{self.replaced}`, which begins empty"
+        if stored and key:
+            problem += (
+                ". This is the first key that has added none. If the method has stored it, it has "
+                f"replaced an earlier record. {self._record_advice()}"
+            )
+        option = f'`@each("{self._each.source}", shrinks=True)`'
+        return self.refusal(f"{problem}. {option} deletes each record that is not assigned", key)
 
     def call(self, transaction: _Transaction) -> None:
         work = transaction.work
         convert = partial(self.function, transaction.state)
+        if self._keeps_source:
+            convert = partial(self._read, transaction)
         if not self._each.takes_key:
-            convert(self._plain_value(transaction))
+            value = self._plain_value(transaction)
+            convert(value)
+            if value and self._needs_data:
+                self._check_replacement(transaction)
             return
-        if not work.position.done and not self._each.shrinks:
+        if not work.position.done and self._is_counted:
             work.position = structs.replace(work.position, target_sizes=self._sizes(transaction))
-        size = 0 if self._each.shrinks else self._total_size(transaction)
+        size = self._total_size(transaction) if self._is_counted else 0
         for key, value in self._items(transaction):
             transaction.key = key
             convert(key, value)
-            if not self._each.shrinks and not work.position.without_record:
+            if self._is_counted and not work.position.without_record:
                 earlier_size = size
                 size = self._total_size(transaction)
                 if size <= earlier_size:
                     work.position = structs.replace(work.position, without_record=short_repr(key))
-        if work.next_key is None and not self._each.shrinks:
+        if work.next_key is None and self._is_counted:
             transaction.added = [*map(sub, self._sizes(transaction), work.position.target_sizes)]
+        if work.next_key is None and work.count and self._needs_data:
+            self._check_replacement(transaction)
+
+    def _check_replacement(self, transaction: _Transaction) -> None:
+        """Refuse a method that has got data, but has left the field that replaces it empty."""
+        (name,) = self._targets
+        # A method with a key can have used the field in an earlier step.
+        is_used = self._each.takes_key or name in vars(transaction.state)
+        value = getattr(transaction.state, name)
+        is_empty = isinstance(value, Table | _CONTAINERS) and not value
+        if is_used and not is_empty:
+            return
+        transaction.misuse = transaction.misuse or (
+            f"it has stored nothing in `{self.replaced}`. That field begins empty, because the "
+            "migration declares it: assign each record that must stay. If the method only reads "
+            "the field, remove the declaration. To allow the loss of all its data, also name it "
+            "in `drops`"
+        )
+
+    def _read(self, transaction: _Transaction, *arguments: object) -> None:
+        """Call the method for a source that stays, and note if it tries to change the record."""
+        keys, codec = self._types
+        record = arguments[-1]
+        if keys is None and self._each.takes_key:
+            record = {arguments[0]: record}  # the codec is that of the whole dict
+        data = codec.encode(record)
+        result = self.function(transaction.state, *arguments)
+        if result is not None or codec.was_changed(record, data):
+            transaction.misuse = (
+                f"it changes its record or returns a value, but it only reads `{self._each.source}`"
+                f". To change that field, declare it in {self._kind.__name__}, and assign each "
+                "record to it. To store a changed record in another field, change a copy"
+            )
 
     def _sizes(self, transaction: _Transaction) -> tuple[int, ...]:
         """Return the number of the records or items in each target."""

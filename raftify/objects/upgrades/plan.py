@@ -16,11 +16,12 @@ cannot pass as a rollback.
 
 Invariants:
 
-- Only `drops` and `each` delete data, and only on the way to the version of their migration.
+- Only `drops` removes a field. `each` replaces its source only if the migration declares it again.
 - The types of a migration must read all that is stored at that point.
 - A record that lacks a field has the default of the stored layout. Before a layout with another
   default replaces it, a pass writes the stored default into these records.
 - A lower version is always refused, and so is a version from which no migration starts.
+- The class and the stored shape have the same migration for each version that both know.
 - The passes write only to staged prefixes and to new indexes, so the stored release can continue
   after each step.
 """
@@ -30,11 +31,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator
 from copy import deepcopy
-from difflib import SequenceMatcher
 from functools import cached_property
 from hashlib import sha256
-from itertools import product
-from typing import Final
 
 from raftify.errors import MalformedMessage, UpgradeRefused
 from raftify.objects.state.bases.migration import Migration, SourceMethod, SourceTypes
@@ -59,9 +57,6 @@ from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.plain import objects_in, positions_in_keys
 from raftify.objects.values.shape import Catalog, Field, Shape
 
-#: The number of letters from which a similar name counts as a misspelling.
-_MIN_NAME_LENGTH: Final = 4
-
 
 class Plan:
     """The way from the encoded shape `data` to `definition`. `data` is None in a new store.
@@ -75,7 +70,7 @@ class Plan:
             field is only deleted.
         catalog: the indexes after the switch. A rollback keeps none that the class lacks, because
             its commands could not maintain them.
-        absent: for each migration that runs, the names in `each` and `drops` that are not stored.
+        absent: for each migration that runs, the missing names in `drops` or an optional `each`.
         blocked: by stored name, why a read of this class must not use a field before the switch.
     """
 
@@ -183,7 +178,11 @@ class Plan:
 
     def _add_passes(self) -> None:
         own = self._definition.shape
-        if problem := own.other_class(self.stored) or self._other_version():
+        if (
+            problem := own.other_class(self.stored)
+            or self._other_version()
+            or self._other_migration()
+        ):
             self.problems.append(problem)
             return
         if self.stored.version < own.version:
@@ -215,52 +214,73 @@ class Plan:
             )
         return ""
 
+    def _other_migration(self) -> str:
+        """Return the problem if a stored version has another migration in the class, or "".
+
+        After a merge of two branches, one migration would run twice, and the other one never.
+        """
+        for version, own in self._definition.shape.migrations.items():
+            stored = self.stored.migrations.get(version, own)
+            if stored != own:
+                return (
+                    f"version {version} of the data comes from the migration {stored}, but this "
+                    f"release has {own} for it. Ship a release that keeps {stored} as version "
+                    f"{version}, and gives {own} a later version. Only if you have renamed "
+                    f'{stored}, add `@StoredAs("{stored}")` to it'
+                )
+        return ""
+
     # -- migrations -------------------------------------------------------------------------
 
     def _migrate(self, kind: type[Migration]) -> None:
         """Add the passes of one migration.
 
-        A field in `drops` or `each` can be missing, because the site can have skipped the releases
-        that had it.
+        A name in `drops` can be missing, because the site can have skipped the releases with it.
         """
         self.absent[kind] = {path for path in kind._raftify_drops if not self._has_path(path)}
-        self.absent[kind] |= {each.source for each in kind._raftify_methods} - self.fields.keys()
-        self._drop(kind._raftify_drops)
-        methods = [method for method in kind._raftify_methods if method.source in self.fields]
-        sources = [self._take_source(kind, method) for method in methods]
+        methods = self._methods_with_source(kind)
+        names = {method.source for method in methods}
+        # The methods still read their sources. The other names must be free for new fields.
+        self._drop(self.fields.keys() - names, kind._raftify_drops)
+        types = [self._source_types(kind, method) for method in methods]
+        prefixes = {name: self.prefix_of(name) for name in names}
+        kept = {name for name in names if kind._raftify_keeps(name)}
+        for name in sorted(names - kept):
+            self._take(name)
         definition = definition_of(kind)
-        self._check_spelling(kind, definition)
         for field in definition.fields.values():
             self._stage_field(field, definition)
         is_for_tests = self._definition.is_for_tests
-        for method, (types, prefix) in zip(methods, sources, strict=True):
-            run = RunEach(kind, method, types, self.moves, prefix, is_for_tests=is_for_tests)
+        for method, own_types in zip(methods, types, strict=True):
+            prefix = prefixes[method.source]
+            run = RunEach(kind, method, own_types, self.moves, prefix, is_for_tests=is_for_tests)
             run.is_source_converted = method.source in self._converted
+            run.later_sources = {each.source for each in methods[methods.index(method) + 1 :]}
             self.passes.append(run)
-            self._free(prefix)
+            if method.source not in kept:
+                self._free(prefix)
+        self._drop(kept, kind._raftify_drops)
         if kind.finish is not Migration.finish:
             finish = RunMigration(kind, kind.finish, self.moves, is_for_tests=is_for_tests)
             self.passes.append(finish)
         if methods or kind.finish is not Migration.finish:
             self._converted |= definition.shape.fields.keys()
 
-    def _check_spelling(self, kind: type[Migration], migration: Definition) -> None:
-        """Add a problem if a missing source seems to mean a stored field that `kind` declares.
-
-        That field would keep its old records. If only their meaning changes, such as euros to
-        cents, no comparison of the types finds that.
-        """
-        missing = [
-            each.source for each in kind._raftify_methods if each.source in self.absent[kind]
-        ]
-        for source, field in product(missing, migration.fields.values()):
-            name = field.stored_name
-            if name in self.fields and (source == field.name or _is_misspelling(source, name)):
+    def _methods_with_source(self, kind: type[Migration]) -> list[SourceMethod]:
+        """Return the methods with `each` that run at this site."""
+        methods = []
+        for method in kind._raftify_methods:
+            if method.source in self.fields:
+                methods.append(method)
+            elif method.is_optional:
+                self.absent[kind].add(method.source)
+            else:
                 self.problems.append(
-                    f"{kind.__name__} names `{source}` in `each`, but the stored field is "
-                    f"`{name}`. Correct the name. If they are two fields, add a method with "
-                    f'@each("{name}") that copies the data'
+                    f"{kind.__name__} names `{method.source}` in `each`, but the data has no field "
+                    "with this stored name. Correct the name. If a site can have skipped the "
+                    "releases with that field, add `optional=True`"
                 )
+        return methods
 
     def _has_path(self, path: str) -> bool:
         return path in self.fields or any(
@@ -270,8 +290,9 @@ class Plan:
             for found, _ in member_paths(field.value, 0, name, set())
         )
 
-    def _drop(self, paths: Collection[str]) -> None:
-        for name in sorted(self.fields):
+    def _drop(self, names: Collection[str], paths: Collection[str]) -> None:
+        """Delete what `paths` select in the fields `names`."""
+        for name in sorted(names):
             if name in paths:
                 self._free(self._take(name))
             elif members := self._members_at(name, paths):
@@ -306,15 +327,13 @@ class Plan:
             )
         return members
 
-    def _take_source(
-        self, kind: type[Migration], method: SourceMethod
-    ) -> tuple[SourceTypes, bytes]:
-        """Take the source of `method` away. Return the types that read it, and its prefix."""
+    def _source_types(self, kind: type[Migration], method: SourceMethod) -> SourceTypes:
+        """Return the types with which `method` reads its source. The stored layout stays."""
         types = method.types(kind, is_table=self.fields[method.source].key is not None)
         owner = f"{kind.__name__}.{method.function.__name__}"
         advice = "the parameters of a method with `each` need the types of the old records"
-        self._adopt(method.source, types.layout, owner, advice)
-        return types, self._take(method.source)
+        self._prepare(method.source, types.layout, owner, advice)
+        return types
 
     def _stage_field(self, field: Field, migration: Definition) -> None:
         """Give a field of a migration a staged prefix, with its records or with its default."""
@@ -323,7 +342,7 @@ class Plan:
         self._declared_by[name] = migration.name
         if name in self.fields:
             advice = f'to give `{name}` another type, convert it in a method with @each("{name}")'
-            self._adopt(name, layout, migration.name, advice)
+            self.fields[name] = self._prepare(name, layout, migration.name, advice)
             if name not in self.moves:
                 self._copy(name)
             return
@@ -341,7 +360,7 @@ class Plan:
         if not problems:
             for name, layout in own.fields.items():
                 if name in self.fields:
-                    self._adopt(name, layout, self._definition.name)
+                    self.fields[name] = self._prepare(name, layout, self._definition.name)
                 else:
                     self.fields[name] = deepcopy(layout)
         elif self.stored.version == own.version and not obstacles(own.fields, self.fields):
@@ -366,7 +385,10 @@ class Plan:
                     "further migration instead"
                 )
         if not advised.issuperset(problems):
-            yield "a rename needs `StoredAs`, and each other such change needs a migration"
+            yield (
+                "a rename needs `StoredAs`, and each other such change needs a migration. Only its "
+                '`drops` removes a field, as in `class M(Migration, version=2, drops=("fax",))`'
+            )
 
     def _roll_back(self, field: Field) -> None:
         """Prepare a field for an older release. Its stored layouts stay for the newer one."""
@@ -411,8 +433,8 @@ class Plan:
 
     # -- layouts and prefixes ---------------------------------------------------------------
 
-    def _adopt(self, name: str, layout: FieldLayout, owner: str, advice: str = "") -> None:
-        """Replace the layout of a field by one of `owner`, which must read all of its records.
+    def _prepare(self, name: str, layout: FieldLayout, owner: str, advice: str = "") -> FieldLayout:
+        """Let the `layout` of `owner` read all records of a field. Return it with their history.
 
         Args:
             advice: follows the problems if it cannot.
@@ -423,7 +445,7 @@ class Plan:
             self.problems.append(advice)
         if found.fills:
             self._copy(name, fills=found.fills)
-        self.fields[name] = found.new
+        return found.new
 
     def _copy(
         self, name: str, *, fills: Collection[ClassField] = (), drops: Collection[ClassField] = ()
@@ -457,19 +479,6 @@ class Plan:
         if is_staged(prefix):
             self.passes[-1].frees.append(prefix)
             self._staged.remove(prefix)
-
-
-def _is_misspelling(one: str, other: str) -> bool:
-    """Return True if two names differ by one wrong, missing or moved letter.
-
-    Short names, and names such as `users` and `users2`, often belong to different fields.
-    """
-    if min(len(one), len(other)) < _MIN_NAME_LENGTH:
-        return False
-    if [*filter(str.isdigit, one)] != [*filter(str.isdigit, other)]:
-        return False
-    blocks = SequenceMatcher(None, one.lower(), other.lower()).get_matching_blocks()
-    return sum(block.size for block in blocks) >= max(len(one), len(other)) - 1
 
 
 def _remove_members(layouts: list[TypeLayout], members: Collection[ClassField]) -> None:

@@ -42,6 +42,8 @@ def switch(definition: Definition, plan: Plan) -> Changes:
     """Return the transaction that activates `definition`, after all passes of `plan`."""
     moves = {name: prefix for name, prefix in plan.moves.items() if prefix}
     shape = structs.replace(definition.shape, fields=plan.fields, moves=moves, catalog=plan.catalog)
+    # A release can omit its oldest migrations, but the site keeps their names.
+    shape.migrations = plan.stored.migrations | shape.migrations
     changes = Changes({SHAPE: shape.encode()}, dropped_ranges(plan.stored.catalog, plan.catalog))
     if plan.stored.is_staging:
         changes.records[PROGRESS] = None

@@ -51,13 +51,15 @@ class RecordedRelease(Struct):
     fields: dict[str, FieldLayout]
     indexes: dict[str, KeyLayout]
     jobs: dict[str, FieldLayout]
+    migrations: dict[int, str]
 
     @classmethod
     def of(cls, definition: Definition) -> RecordedRelease:
         shape = definition.shape
         indexes = {index.identity: index.keys.layout for index in definition.indexes.values()}
         jobs = job_functions(definition)
-        return cls(shape.version, shape.classes, shape.fields, dict(sorted(indexes.items())), jobs)
+        indexes = dict(sorted(indexes.items()))
+        return cls(shape.version, shape.classes, shape.fields, indexes, jobs, shape.migrations)
 
 
 class _Line(Struct):
@@ -94,6 +96,7 @@ def _release_data(release: RecordedRelease) -> dict[str, object]:
     return {
         "version": release.version,
         "classes": _Line(release.classes),
+        "migrations": {str(version): name for version, name in release.migrations.items()},
         "fields": {name: _field_data(field) for name, field in release.fields.items()},
         "indexes": {name: _Line(to_builtins(key)) for name, key in release.indexes.items()},
         "jobs": {label: _field_data(each) for label, each in release.jobs.items()},
@@ -127,7 +130,9 @@ def _read_release(data: Any) -> RecordedRelease:
     jobs = {label: _read_field(each) for label, each in data["jobs"].items()}
     indexes = convert(data["indexes"], dict[str, KeyLayout])
     classes = convert(data["classes"], list[str])
-    return RecordedRelease(convert(data["version"], int), classes, fields, indexes, jobs)
+    version = convert(data["version"], int)
+    migrations = convert(data["migrations"], dict[int, str], str_keys=True)
+    return RecordedRelease(version, classes, fields, indexes, jobs, migrations)
 
 
 def _read_field(data: Any) -> FieldLayout:

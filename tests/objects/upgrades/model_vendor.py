@@ -163,8 +163,37 @@ class Convert(Change):
         convert.__annotations__ = {"key": self.old.key, "value": old.kind}
         table = Table[self.new.key, new.kind]  # type: ignore[name-defined]
         hints = {name: table for name in (self.name, self.other) if name}
-        body = {"convert": each(self.name, shrinks=bool(self.other))(convert)}
-        return _create_class("Convert", Migration, hints, body, version=version)
+        body = {"convert": each(self.name, shrinks=bool(self.other), optional=True)(convert)}
+        drops = (self.name,) if self.other else ()  # all records can move to the other table
+        return _create_class("Convert", Migration, hints, body, version=version, drops=drops)
+
+
+@dataclass
+class Copy(Change):
+    """Copies the table `name` to the new table `other`. With `drops`, that is a move."""
+
+    name: str
+    table: Field
+    other: str
+    drops: tuple[str, ...]
+
+    def apply(self, data: Data) -> None:
+        data[self.other] = deepcopy(data.get(self.name, {}))
+        for record in data[self.other].values():
+            add_defaults(self.table.spec, record)
+        for path in self.drops:
+            Drop(path).apply(data)
+
+    def migration(self, version: int, random: Random) -> Any:
+        kind = RecordClass(self.table.spec, random).kind
+
+        def copy(state: Any, key: Any, value: Any) -> None:
+            getattr(state, self.other)[key] = value
+
+        copy.__annotations__ = {"key": self.table.key, "value": kind}
+        hints = {self.other: Table[self.table.key, kind]}  # type: ignore[name-defined,valid-type]
+        body = {"copy": each(self.name, optional=True)(copy)}
+        return _create_class("Copy", Migration, hints, body, version=version, drops=self.drops)
 
 
 # -- releases -------------------------------------------------------------------------------
@@ -285,7 +314,10 @@ class Vendor:
         """Change the fields in a way that needs a migration, and return that one."""
         random = self.random
         name = random.choice([name for name, each in self.fields.items() if each.key])
-        choice = random.choices(["convert", "part", "field", "finish", "empty"], [5, 2, 1, 1, 1])[0]
+        choices = ["convert", "copy", "part", "field", "finish", "empty"]
+        (choice,) = random.choices(choices, [5, 3, 2, 1, 1, 1])
+        if choice == "copy":
+            return self._copy(name)
         if choice == "convert":
             return self._convert(name)
         if choice == "part":
@@ -297,6 +329,20 @@ class Vendor:
                 self.fields[gone] = _new_field(gone)
             return Drop(gone)
         return Finish(name, deepcopy(self.fields[name])) if choice == "finish" else Change()
+
+    def _copy(self, name: str) -> Change:
+        free = [each for each in "bcd" if each not in self.fields]
+        if not free:
+            return Change()
+        table = deepcopy(self.fields[name])
+        self.fields[free[0]] = deepcopy(table)
+        drops: tuple[str, ...] = ()
+        if name != "a" and self.random.random() < 0.5:
+            del self.fields[name]
+            drops = (name,)
+        elif self.random.random() < 0.5 and isinstance(drop := self._drop_part(name), Drop):
+            drops = (drop.path,)
+        return Copy(name, table, free[0], drops)
 
     def _convert(self, name: str) -> Change:
         random = self.random

@@ -61,6 +61,7 @@ class SourceMethod(NamedTuple):
     parameters: list[str]
     source: str
     shrinks: bool
+    is_optional: bool
 
     @property
     def takes_key(self) -> bool:
@@ -95,8 +96,11 @@ class Migration(State):
         class Shop(State, version=2, migrations=[ExactPrices]): ...
 
     A migration declares the fields that it uses, with the types that they have in its version. The
-    other fields stay as they are. It first deletes `drops`. Then it runs the methods with `each` in
-    their order, and then `finish`. An empty migration only keeps older releases from running.
+    other fields stay as they are. It runs the methods with `each` in their order, and then
+    `finish`. An empty migration only keeps older releases from running.
+
+    A site stores the name of the class with its version, and refuses a release that has another
+    migration for that version. So a rename needs `StoredAs`.
 
     The leader runs the missing migrations on a copy of the data, while commands wait. If one fails,
     no record changes, calls raise `UpgradeRefused`, and the old release can continue. A new cluster
@@ -109,7 +113,8 @@ class Migration(State):
     Args:
         version: the version of the data after this migration, at least 2.
         drops: the stored names of the fields whose data it deletes. A path such as "users.fax"
-            names a field in the class of the records. The names can then be used again.
+            names a field in the class of the records. The names can then be used again. A method
+            with `each` still gets the dropped data of its source.
 
     Raises:
         ConfigError: when the subclass is defined, if it is invalid.
@@ -135,13 +140,6 @@ class Migration(State):
         values = [inspect.getattr_static(cls, name) for name in names]
         functions = [value for value in values if isinstance(value, FunctionType)]
         methods = [vars(f)["_raftify_each"] for f in functions if "_raftify_each" in vars(f)]
-        deleted = [*drops, *(method.source for method in methods)]
-        for name in deleted:
-            if deleted.count(name) > 1:
-                raise ConfigError(
-                    f"{cls.__name__} names `{name}` twice in `each` and `drops`, but each of them "
-                    "takes the field away: keep one"
-                )
         _check_method(cls.finish, "`finish`", "no parameter", (0,))
         _check_all_methods_run(cls, functions)
         cls._raftify_drops = drops
@@ -158,26 +156,45 @@ class Migration(State):
                 "class are built after the migrations. For a lookup, fill a second Table, and drop "
                 "it in a later migration"
             )
+        sources = [method.source for method in cls._raftify_methods]
         for method in cls._raftify_methods:
             method.types(cls, is_table=False)
+            if sources.count(method.source) > 1 and not cls._raftify_keeps(method.source):
+                raise ConfigError(
+                    f"{cls.__name__} replaces or drops `{method.source}`, and names it twice in "
+                    "`each`. Use one method, so that raftify can check that no record is lost"
+                )
+
+    @classmethod
+    def _raftify_keeps(cls, source: str) -> bool:
+        """Return True if the source of an `each` is neither declared again nor dropped."""
+        return source not in definition_of(cls).shape.fields and source not in cls._raftify_drops
 
     def finish(self) -> None:
         """Override this for work that runs once, as one transaction, after the other methods."""
 
 
-def each(source: str, /, *, shrinks: bool = False) -> Callable[[F], F]:
-    """Mark a method of a `Migration` that takes a stored field away, and converts its data.
+def each(source: str, /, *, shrinks: bool = False, optional: bool = False) -> Callable[[F], F]:
+    """Mark a method of a `Migration` that reads the data of a stored field, its source.
 
     The method gets each key and value of a `Table` or a dict. With only one parameter, it gets the
     value of a field that is not a table. The type hints of the parameters must read all that is
-    stored. If the migration declares a field with the same name, that one begins empty, or with its
-    default. The method does not run at a site that has never had the field. But the upgrade is
-    refused if `source` looks like a misspelling of a stored field that the migration declares.
+    stored. The migration decides what happens to the source:
+
+    - If it declares a field with that name, this field replaces the source. It begins empty, or
+      with its default, and the method must store each record in it.
+    - If it names the source or a part of its records in `drops`, the method moves that data. It
+      must store something in another field for each key.
+    - Otherwise the source stays as it is. The upgrade is refused if the method changes its record
+      or returns a value, because that would have no effect.
 
     Args:
         source: the stored name of the field.
-        shrinks: the method may add fewer records than it gets. Otherwise that refuses the upgrade,
-            because two old keys may have become one.
+        shrinks: the method may omit records of a source that is replaced or dropped. Otherwise
+            that refuses the upgrade, because these records are deleted. To omit all records, the
+            migration must also name the source in `drops`.
+        optional: a site that has never had the source skips the method. Otherwise it refuses the
+            upgrade, because the name can be wrong.
 
     Raises:
         ConfigError: an argument or the method is invalid.
@@ -187,6 +204,7 @@ def each(source: str, /, *, shrinks: bool = False) -> Callable[[F], F]:
             f'@each needs the name of a field, as in @each("users"), not {short_repr(source)}'
         )
     check_bool("shrinks", shrinks)
+    check_bool("optional", optional)
 
     def mark(function: F) -> F:
         parameters = _check_method(function, "@each", "a key and a value, or one value", (1, 2))
@@ -194,7 +212,8 @@ def each(source: str, /, *, shrinks: bool = False) -> Callable[[F], F]:
             raise ConfigError(f"`{missing[0]}` of {function.__qualname__} needs a type hint")
         if "_raftify_each" in vars(function):
             raise ConfigError(f"{function.__qualname__} can have only one @each")
-        vars(function)["_raftify_each"] = SourceMethod(function, parameters, source, shrinks)
+        method = SourceMethod(function, parameters, source, shrinks, optional)
+        vars(function)["_raftify_each"] = method
         return function
 
     return mark
