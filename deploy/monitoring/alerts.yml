@@ -44,15 +44,16 @@ groups:
         annotations:
           summary: The leader changes often
           description: Check the network, the disks and the duration of snapshots, or increase the election timeout.
+      # Other alerts cover the excluded kinds. One absent member is not critical.
       - alert: RaftifyNodeProblem
-        expr: raftify_problem{kind!="event_loop"} == 1
+        expr: raftify_problem{kind!~"leader|silent_member|pause_of_jobs"} == 1
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: The node is blocked or has no space
+          summary: The node has a problem that makes the cluster unhealthy
           description: The label kind names the cause, and raftify-cli status explains it.
       - alert: RaftifyEventLoopBlocked
-        expr: raftify_problem{kind="event_loop"} == 1
+        expr: raftify_warning{kind="event_loop"} == 1
         for: 2m
         labels: {severity: warning}
         annotations:

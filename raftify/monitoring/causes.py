@@ -12,7 +12,7 @@ is behind" remains, because the disk of the leader does not delay its messages.
 
 `with_causes` also adds the links that are degraded or cut, unless another problem explains them,
 and the wrong clocks. If all members are slow, no member is degraded, so it adds a warning for that.
-`own_problems` selects those problems of a report that no other line of the status repeats.
+`own_problems` lists the problems in one report, for the status and for the metrics.
 
 Invariants:
 
@@ -60,14 +60,12 @@ _Views = Mapping[tuple[int | None, ProblemKind], Problem]
 
 
 def own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
-    """Yield the problems that a node knows itself, unless they repeat another problem."""
+    """Yield the problems that a node knows itself. `with_causes` adds its degradations."""
     i = report.node_id
     if report.running_state is not RunningState.RUNNING:
         text = f"{node} is {report.running_state}: see its log"
         yield Problem(ProblemKind.NOT_RUNNING, text, node_id=i)
-    # The status derives these two kinds from all reports. `with_causes` adds the degradations.
-    repeated = {ProblemKind.LEADER, ProblemKind.SILENT_MEMBER}
-    repeated.update(() if report.is_leader else _DATA_PROBLEMS)
+    repeated = () if report.is_leader else _DATA_PROBLEMS
     for own in report.problems:
         if own.kind not in repeated and not own.is_degradation:
             # A node that answers has no blocked event loop anymore, so that is only a warning.
@@ -84,6 +82,16 @@ def own_problems(report: NodeReport, node: str) -> Iterator[Problem]:
     elif days is not None and days < _CERTIFICATE_WARNING_DAYS:
         text = f"the certificate of {node} expires in {format_days(days)}: renew it"
         yield Problem(ProblemKind.CERTIFICATE, text, is_warning=True, node_id=i)
+
+
+def unfinished_change(membership: Membership, seconds: float | None = None) -> Iterator[Problem]:
+    """Yield a problem if the configuration is joint. `seconds` is its age."""
+    if membership.conf_state.voters_outgoing:
+        text = (
+            "a membership change is not finished: the configuration is joint. If this lasts, "
+            "run `raftify-cli member leave-joint`"
+        )
+        yield Problem(ProblemKind.JOINT, text, seconds=seconds)
 
 
 def with_causes(

@@ -18,7 +18,7 @@ NUMBERS = [
     ("Has a leader", "bool_yes_no", "max(raftify_has_leader{})"),
     ("Ready nodes", "none", "sum(raftify_caught_up{})"),
     ("Members", "none", "max(raftify_voters{} + raftify_learners{})"),
-    ("Problems", "none", "sum(raftify_problem{})"),
+    ("Problems", "none", "sum(raftify_problem{}) or 0 * max(raftify_running{})"),
     ("Term", "none", "max(raftify_term{})"),
     ("First certificate expires in", "s", "min(raftify_certificate_remaining_seconds{})"),
 ]

@@ -87,16 +87,17 @@ tests:
   - interval: 1m
     input_series:
       - {series: 'raftify_problem{job="raftify",cluster_id="good"}', values: '0x28 1 1 0x30'}
-      - {series: 'raftify_problem{job="raftify",cluster_id="bad"}', values: '1x60'}
-      - {series: 'raftify_problem{job="raftify",cluster_id="slow",kind="event_loop"}', values: '1x60'}
+      - {series: 'raftify_problem{job="raftify",cluster_id="bad",kind="shape"}', values: '1x60'}
+      - {series: 'raftify_problem{job="raftify",cluster_id="good",kind="silent_member"}', values: '1x60'}
+      - {series: 'raftify_warning{job="raftify",cluster_id="slow",kind="event_loop"}', values: '1x60'}
     alert_rule_test:
       - {alertname: RaftifyNodeProblem, eval_time: 1m}
       - alertname: RaftifyNodeProblem
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, severity: critical}
+          - exp_labels: {job: raftify, cluster_id: bad, kind: shape, severity: critical}
             exp_annotations:
-              summary: The node is blocked or has no space
+              summary: The node has a problem that makes the cluster unhealthy
               description: The label kind names the cause, and raftify-cli status explains it.
       - {alertname: RaftifyEventLoopBlocked, eval_time: 1m}
       - alertname: RaftifyEventLoopBlocked

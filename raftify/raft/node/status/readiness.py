@@ -24,6 +24,8 @@ Invariants:
 - `alive` does not depend on other nodes, because a restart of this node cannot restore a majority.
 - A node that replaces an earlier id of its machine has not caught up before the voters have
   stopped counting that id (`NodeState.has_joined`). So a rollout can then stop the next node.
+- `caught_up` fails while the member's class conflicts with the stored shape, so a rollout stops at
+  the first member. No other problem fails it, because a correction must reach each member.
 - This class requests no read index before the first `check` or `read`.
 - If the leader refuses the read with Overloaded, the commit index in its report is used, which no
   quorum has confirmed. Otherwise an overload would make all nodes unready.
@@ -39,6 +41,7 @@ from raftify.errors import Overloaded, RaftifyError
 from raftify.raft.node.leader.leader_client import LeaderClient
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.status.metrics import MetricsCollector
+from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.peers import label_of
 from raftify.raft.transport.interface import Health, NodeApi
 from raftify.raft.wire.report import RunningState
@@ -55,13 +58,18 @@ class Readiness:
     """Answers the health checks, and runs the task that obtains the confirmations."""
 
     def __init__(
-        self, context: NodeContext, leader: LeaderClient, metrics: MetricsCollector
+        self,
+        context: NodeContext,
+        leader: LeaderClient,
+        metrics: MetricsCollector,
+        health: HealthMonitor,
     ) -> None:
         config = context.config
         self._context = context
         self._state = context.state
         self._leader = leader
         self._metrics = metrics
+        self._health = health
         self._election_timeout = config.election_timeout
         self._max_lag = _MAX_LAG * self._election_timeout
         #: This node has applied all entries that were committed before this time.
@@ -88,6 +96,8 @@ class Readiness:
             return Health("", reason, "the node needs a leader")
         if not state.has_joined():
             return Health("", "", "the node is joining or leaving the cluster")
+        if self._health.has_shape_conflict:
+            return Health("", "", "the release of the node cannot use the stored data")
         if not self._is_confirmed():
             return Health("", "", f"the node is behind the leader, at entry {state.applied}")
         return Health("", "", "")
