@@ -42,7 +42,7 @@ from raftify.monitoring.poller import ClusterPoller
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
 from raftify.raft.transport.http_listener import serve_app
-from raftify.raft.wire.problem import REFUSED_STEP, Problem, ProblemKind
+from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Seconds between two messages to a page.
 _SEND_INTERVAL: Final = 0.1
@@ -233,7 +233,7 @@ def _without_data(status: ClusterStatus, problem: Problem) -> Problem:
     """Replace a text that can quote an exception or a key, because the console has no login."""
     if problem.kind is ProblemKind.STATE_MACHINE:
         text = f"the state machine of {status.label(problem.node_id)} has failed or is blocked"
-    elif problem.kind is ProblemKind.SHAPE and problem.name == REFUSED_STEP:
+    elif problem.kind is ProblemKind.SHAPE and problem.name == "refused step":
         text = f"{status.label(problem.node_id)} has refused an upgrade, and no record has changed"
     else:
         return problem

@@ -47,7 +47,8 @@ class ProblemKind(StrEnum):
     # The state machines of replicated objects and of the coordination service report these kinds.
     #: The member's `State` class cannot run commands on the stored data. Without a `Problem.name`,
     #: it conflicts with the stored shape, and the member is not ready. With the name "waiting", the
-    #: upgrade needs disk space or a majority with one release. See also `REFUSED_STEP`.
+    #: upgrade needs disk space or a majority with one release. With "refused step", a step of the
+    #: upgrade has failed, and the text can contain the key of a record.
     SHAPE = "shape"
     #: The leader converts the data for a new release, and commands wait.
     UPGRADE = "upgrade"
@@ -95,9 +96,6 @@ class ProblemKind(StrEnum):
     #: All members are slow, so none of them is degraded.
     SLOW_CLUSTER = "slow cluster"
 
-
-#: The name of a `SHAPE` problem after a step of an upgrade has failed. Its text can contain a key.
-REFUSED_STEP: Final = "refused step"
 
 #: The kinds that a state machine may report. The texts of these problems can quote its data.
 KINDS_OF_STATE_MACHINES: Final = frozenset(
