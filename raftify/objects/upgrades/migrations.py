@@ -15,6 +15,7 @@ Invariants:
   unless it has `shrinks=True`. Otherwise two old keys that become one new key would lose a record
   without an error. A record that is stored in two tables counts once.
 - A replaced field loses all its data only if `drops` names it. No method uses it before its own.
+- A method cannot look for old records in the table that it replaces; see `_Replacement`.
 - If its source stays, a method that changes its record is refused, because no pass stores that.
 - Each failure is logged with its stack. The refusal has the class of an exception and its place,
   but not its text, which can contain the values of a record.
@@ -39,11 +40,12 @@ from raftify.objects.state.context import Interrupted
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.tables.table import Table
 from raftify.objects.state.transaction import StateTransaction
-from raftify.objects.store.records import Changes
+from raftify.objects.store.records import MAX_KEY_BYTES, Changes
 from raftify.objects.upgrades.outside_state import OutsideState
 from raftify.objects.upgrades.passes import Pass, StepWork
 from raftify.objects.values.forms.basic import pack
 from raftify.objects.values.methods import Method
+from raftify.objects.values.shape import Field
 
 #: `_Transaction.key` while no record is being converted.
 _NO_KEY: Final = object()
@@ -58,6 +60,34 @@ def _step(self: Any) -> None:
     self._raftify_transaction.convert()
 
 
+class _Replacement(Table[Any, Any]):
+    """The table that replaces the source of the running method. It records how it is read.
+
+    It lacks the records that are not converted yet. So `self.staff.get(person.manager)` would
+    silently miss a manager with a higher key, although SQL finds that row.
+    """
+
+    def __init__(self, transaction: _Transaction, field: Field) -> None:
+        super().__init__(transaction, field)
+        self.missed_keys: list[object] = []
+        self.was_scanned = False
+
+    def __contains__(self, key: object, /) -> bool:
+        exists = super().__contains__(key)
+        if not exists:
+            self.missed_keys.append(key)
+        return exists
+
+    def __getitem__(self, key: Any, /) -> Any:
+        if key not in self:
+            raise KeyError(key)
+        return super().__getitem__(key)
+
+    def _walk(self, low: bytes, high: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
+        self.was_scanned = True
+        return super()._walk(low, high, reverse=reverse)
+
+
 class _Transaction(StateTransaction):
     """One attempt of a step."""
 
@@ -69,6 +99,7 @@ class _Transaction(StateTransaction):
         self.added: list[int] | None = None
         #: Why the code of the method refuses the upgrade, although it may have raised no error.
         self.misuse = ""
+        self.replacement: _Replacement | None = None
         self._owner = owner
 
     def convert(self) -> None:
@@ -83,6 +114,12 @@ class _Transaction(StateTransaction):
                 f'`@each("{stored_name}")` before this one'
             )
         return super().load(name)
+
+    def _new_table(self, field: Field) -> Table[Any, Any]:
+        if field.stored_name != self._owner.replaced:
+            return super()._new_table(field)
+        self.replacement = _Replacement(self, field)
+        return self.replacement
 
     def error(self, reason: str) -> RaftifyError:
         return CommandFailed(reason)
@@ -273,6 +310,7 @@ class RunEach(RunMigration):
         for key, value in self._items(transaction):
             transaction.key = key
             convert(key, value)
+            self._check_lookups(transaction)
             if self._is_counted and not work.position.without_record:
                 earlier_size = size
                 size = self._total_size(transaction)
@@ -282,6 +320,34 @@ class RunEach(RunMigration):
             transaction.added = [*map(sub, self._sizes(transaction), work.position.target_sizes)]
         if work.next_key is None and work.count and self._needs_data:
             self._check_replacement(transaction)
+
+    def _check_lookups(self, transaction: _Transaction) -> None:
+        """Refuse a call that has looked for another old record in the table that it replaces."""
+        table = transaction.replacement
+        if table is None or not (table.missed_keys or table.was_scanned):
+            return
+        # A call that stores the missed key has only tested for a duplicate.
+        absent = [key for key in table.missed_keys.copy() if key not in table]
+        table.missed_keys.clear()
+        if table.was_scanned or any(self._is_other_old_key(transaction, key) for key in absent):
+            transaction.misuse = (
+                f"it reads other records of `{self.replaced}`, which begins empty in this "
+                "migration. Copy the values that it needs to a second table in an earlier "
+                "migration, and read them there"
+            )
+
+    def _is_other_old_key(self, transaction: _Transaction, key: object) -> bool:
+        if key == transaction.key:
+            return False
+        if self._types.keys is None:
+            return key in self._plain_value(transaction)
+        try:
+            packed = self.source + self._types.keys.pack(key)
+        except TypeError:  # the old keys have another type
+            return False
+        return (
+            len(packed) <= MAX_KEY_BYTES and transaction.get(transaction.view, packed) is not None
+        )
 
     def _check_replacement(self, transaction: _Transaction) -> None:
         """Refuse a method that has got data, but has left the field that replaces it empty."""
@@ -348,7 +414,7 @@ class RunEach(RunMigration):
 
 def _size_of(value: object) -> int:
     # This runs for each record, and `isinstance` is slow for a Table. A migration has no indexes.
-    if type(value) is Table or isinstance(value, _CONTAINERS):
+    if type(value) is Table or type(value) is _Replacement or isinstance(value, _CONTAINERS):
         return len(value)
     return 0
 

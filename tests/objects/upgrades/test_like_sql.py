@@ -5,7 +5,7 @@ from __future__ import annotations
 import sqlite3
 from contextlib import closing
 from dataclasses import astuple, dataclass, replace
-from operator import delitem
+from operator import contains, delitem
 from typing import Any
 
 import pytest
@@ -196,6 +196,32 @@ def test_a_lookup_in_a_table_that_is_converted_later_is_refused() -> None:
             self.orders[key] = order
 
     check_refused(Join, "before this one", known=Numbers)
+
+
+@pytest.mark.parametrize("find", [contains, Table.get, lambda table, key: key in list(table)])
+def test_a_lookup_of_an_old_record_in_its_replacement_is_refused(find: Any) -> None:
+    class SelfJoin(Migration, version=2):
+        orders: Orders
+
+        @each("orders")
+        def convert(self, key: int, order: Order) -> None:
+            self.orders[key] = replace(order, total=1 if find(self.orders, key + 1) else 0)
+
+    check_refused(SelfJoin, "reads other records")
+
+
+def test_a_method_can_merge_records_under_a_key_of_the_old_table() -> None:
+    class Sums(Migration, version=2):
+        orders: Numbers
+
+        @each("orders", shrinks=True)
+        def add(self, key: int, order: Order) -> None:
+            self.orders[order.user + 1] = self.orders.get(order.user + 1, 0) + order.total
+
+    sql = """CREATE TABLE sums AS SELECT user + 1, sum(total) FROM orders GROUP BY user;
+             DROP TABLE orders;
+             ALTER TABLE sums RENAME TO orders"""
+    check(Sums, sql, orders=Numbers)
 
 
 @pytest.mark.parametrize("shrinks", [False, True])
