@@ -30,6 +30,8 @@ RULES = DIRECTORY / "alerts.yml"
 INSTALL = "install Prometheus, for example with `apt-get install prometheus`"
 #: This metric has a series only in the cluster of a class, while a function is paused.
 PAUSED = "raftify_jobs_function_paused"
+#: These queries have a series only during a problem.
+PROBLEMS = re.compile(r'({__name__=~")?raftify_(problem|warning)')
 
 
 def test_the_dashboard_is_the_output_of_the_grafana_sdk() -> None:
@@ -105,7 +107,9 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
             Path(sys.executable).with_name("raftify-cli"), "backup", ",".join(ports),
             tmp_path / "backup", "--certs", authority.issue("operator", "admin"),
         )  # fmt: skip
-        await expect(*(query for query in all_queries() if PAUSED not in query))
+        queries = [query for query in all_queries() if not PROBLEMS.match(query)]
+        await expect(*(query for query in queries if PAUSED not in query))
+        await expect("absent(raftify_problem)")
         await expect("sum(raftify_committed_entries_total) >= 100 < 150")
         await expect("min(raftify_leader_changes_total) >= 1")
         await expect('absent(ALERTS{alertname=~"RaftifyNo(deDown|Leader|deNotReady)"})')
@@ -115,6 +119,8 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
         for node in nodes[1:]:
             node.kill()
         await expect(*(f'ALERTS{{alertname="Raftify{name}"}}' for name in ("NodeDown", "NoLeader")))
+        (panel,) = (query for query in queries if "raftify_problem" in query)
+        await expect('raftify_problem{kind="leader"} == 1', f"({panel}) > 0")
 
 
 async def test_the_queries_for_a_paused_function_have_results(tmp_path: Path) -> None:
