@@ -50,7 +50,7 @@ def checked_time(wall_clock: float, bounds: tuple[float, float] | None) -> float
     """Return `wall_clock`, or the nearest clock of a majority that overrules it.
 
     Args:
-        bounds: the result of `Raft.majority_clock`.
+        bounds: the result of `ServiceCalls.majority_clock`.
     """
     if bounds is None:
         return wall_clock

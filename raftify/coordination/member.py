@@ -91,7 +91,7 @@ async def run_member(node: MemberCaller) -> AsyncIterator[WatchHub]:
 
     While the member is the leader, it also ends due leases and accepts changes of the limits.
     """
-    node.raft.serve(Service(request=SettingsService(node.raft).request))
+    node.raft.extension.serve(Service(request=SettingsService(node.raft).request))
     hub = WatchHub(node)
     expiry = node.raft.on_leader_change(partial(_expire_leases, node))
     watching = asyncio.create_task(hub.run(), name="raftify-watches")

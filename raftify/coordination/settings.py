@@ -45,4 +45,6 @@ class SettingsService:
                 "only an administrator can change the quota: use a certificate with "
                 "`--role admin`, or the secret"
             )
-        return await self._raft.leadership(self._raft.metrics().term).append(data, use_reserve=True)
+        return await self._raft.extension.leadership(self._raft.metrics().term).append(
+            data, use_reserve=True
+        )

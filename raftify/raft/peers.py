@@ -157,7 +157,7 @@ class Peers(Mapping[int, Peer]):
 
     __slots__ = ("_peers",)
 
-    def __init__(self, peers: Iterable[Peer] | Mapping[int, str] = ()) -> None:
+    def __init__(self, peers: Iterable[Peer] | Mapping[int, str | Peer] = ()) -> None:
         if isinstance(peers, Mapping):
             peers = [
                 value if isinstance(value, Peer) else Peer(node_id, value)
@@ -441,6 +441,12 @@ def _reserve(
     return {**kept, identity: node_id}
 
 
+class TicketPeers(Peers):
+    """The `peers` of a ticket. They are members already, so `Raft.add_peers` does not add them."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterJoinTicket:
     """The result of `Raft.request_id`: a reserved id, and the cluster that reserved it.
@@ -457,6 +463,9 @@ class ClusterJoinTicket:
     leader_addr: str
     peers: Mapping[int, Peer] = field(default_factory=dict)
     cluster_uid: str = ""
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "peers", TicketPeers.from_membership(self.peers.values()))
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,7 +71,7 @@ StartQuery = Callable[[bytes, asyncio.Future[bytes]], None]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Service:
-    """The handlers that answer requests, queries and streams on a node; see `Raft.serve`.
+    """The handlers that answer requests, queries and streams on a node; see `ServiceCalls.serve`.
 
     Provisional: a minor release can change this class.
 
@@ -84,12 +84,12 @@ class Service:
     for each class.
 
     Attributes:
-        request: `request(data, caller, deadline)` starts the work for `Raft.request`, and returns a
-            new future, task or coroutine. `deadline` is a time of the event loop.
+        request: `request(data, caller, deadline)` starts the work for `ServiceCalls.request`, and
+            returns a new future, task or coroutine. `deadline` is a time of the event loop.
 
             The node calls it only while it leads, and never for a read-only client. To change the
-            state, append an entry with `Raft.leadership`, and set the result when the entry is
-            applied. The caller sends the request again after an error for which
+            state, append an entry with `ServiceCalls.leadership`, and set the result when the entry
+            is applied. The caller sends the request again after an error for which
             `raftify.errors.is_retryable` is true. So use such an error only if the request had no
             effect.
 

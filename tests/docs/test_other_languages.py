@@ -17,7 +17,7 @@ import pytest
 from examples.support.children import TOP
 from raftify import MemStorage, Raft, errors
 from raftify.raft.transport.connection.rpc_errors import status_of, typed_error_in
-from raftify.raft.wire.raft_service_pb2 import ProposeRequest
+from raftify.raft.wire.raft_service_pb2 import ProposeArgs
 from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.ports import free_address
 
@@ -50,7 +50,7 @@ async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
             assert f"$ python propose.py 127.0.0.1:7171\n{output}```" in PAGE
             stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
             with pytest.raises(grpc.aio.AioRpcError) as failure:
-                await stub.Propose(ProposeRequest(), metadata=[("raftify-forward", "no")])
+                await stub.Propose(ProposeArgs(), metadata=[("raftify-forward", "no")])
     error = typed_error_in(failure.value)
     assert isinstance(error, errors.NotLeader)
     assert error.leader_address == leader

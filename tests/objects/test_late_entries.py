@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftify import PersistentStateMachine
 from raftify.concurrency.tasks import settle
+from raftify.extensions import PersistentStateMachine
 from raftify.objects.api.member import Member
 from raftify.objects.jobs.workers.due_jobs import due_jobs_request
 from raftify.objects.store.replica import Replica

@@ -8,7 +8,7 @@ from collections import Counter
 
 import pytest
 
-from raftify import Caller
+from raftify.extensions import Caller
 from raftify.raft import sessions
 from raftify.raft.sessions import (
     CLOCK_ENTRY,

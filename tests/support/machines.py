@@ -15,6 +15,7 @@ class Tally(AbstractStateMachine):
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()
         self.order: list[str] = []
+        #: The number of restored snapshots, without that of the state before the first entry.
         self.restored = 0
 
     async def apply(self, data: bytes) -> bytes:
@@ -32,7 +33,7 @@ class Tally(AbstractStateMachine):
     async def restore(self, data: bytes) -> None:
         self.order, counts = json.loads(data)
         self.counts = Counter(counts)
-        self.restored += 1
+        self.restored += self.entry_index > 1 or bool(counts)
 
     def encode(self) -> bytes:
         return json.dumps([self.order, self.counts]).encode()
@@ -58,7 +59,7 @@ class PlainTally(Tally):
     def restore(self, data: bytes) -> None:  # type: ignore[override]
         self.order, counts = json.loads(data)
         self.counts = Counter(counts)
-        self.restored += 1
+        self.restored += self.entry_index > 1 or bool(counts)
 
 
 class Orders(AbstractStateMachine):

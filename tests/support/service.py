@@ -5,10 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 
-from raftify import AbstractStateMachine, Caller, Raft, RejectEntry, Service
+from raftify import AbstractStateMachine, Raft, RejectEntry
+from raftify.extensions import Caller, Service
+from raftify.raft.state_machine import ServiceAttributes
 
 
-class Journal(AbstractStateMachine):
+class Journal(AbstractStateMachine, ServiceAttributes):
     """Keeps the entries of the leader's program. The result is their number."""
 
     def __init__(self) -> None:
@@ -41,7 +43,9 @@ class JournalService:
         self.is_holding = False
         self.held: list[asyncio.Future[bytes]] = []
         self.open_streams = 0
-        raft.serve(Service(request=self.request, start_query=self.start_query, stream=self.stream))
+        raft.extension.serve(
+            Service(request=self.request, start_query=self.start_query, stream=self.stream)
+        )
 
     def _raise_next_error(self) -> None:
         if self.errors:
@@ -53,7 +57,7 @@ class JournalService:
         if self.is_holding:
             self.held.append(asyncio.get_running_loop().create_future())
             return self.held[-1]
-        return self._raft.leadership(self._raft.metrics().term).append(data.upper())
+        return self._raft.extension.leadership(self._raft.metrics().term).append(data.upper())
 
     def start_query(self, data: bytes, future: asyncio.Future[bytes]) -> None:
         self._raise_next_error()

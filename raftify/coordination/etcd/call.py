@@ -115,7 +115,7 @@ class EtcdMember:
         self.local = node.stale()
         self.hub = hub
         self.batcher = WriteBatcher()
-        self.router = node.raft.services()
+        self.router = node.raft.extension.services()
         self.config = self.router.config
         #: The sum of the weights of all watches of etcd streams; see `watch.py`.
         self.watch_count = 0

@@ -107,7 +107,8 @@ class StoreCaller:
     async def set_limit(self, name: str, size: int) -> Usage:
         """Change a field of `Limits`. Raises PermissionDenied unless this is an administrator."""
         request = _SET_LIMIT.encode_request((name, size), {})
-        response = await self._target.request(request, timeout=self._timeout)
+        sender = self._target.extension if isinstance(self._target, Raft) else self._target
+        response = await sender.request(request, timeout=self._timeout)
         usage: Usage = _SET_LIMIT.decode_result(response, CommandFailed)
         return usage
 

@@ -33,7 +33,7 @@ from raftify.coordination.store.quota import REMEDY
 from raftify.coordination.store.state import Coordination, QueueLengths
 from raftify.errors import CommandFailed, ConfigError, RejectEntry
 from raftify.errors.text import printable
-from raftify.raft.state_machine import BinaryWriter, StreamingStateMachine
+from raftify.raft.state_machine import BinaryWriter, ServiceAttributes, StreamingStateMachine
 from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: The metrics name at most this number of queues, and cut each name to `_NAME_BYTES`. Clients
@@ -51,7 +51,7 @@ _SHORT_BYTES: Final = 4096
 _SHORT_KEYS: Final = 4
 
 
-class CoordinationMachine(StreamingStateMachine):
+class CoordinationMachine(StreamingStateMachine, ServiceAttributes):
     """Applies the requests of `protocol.py` to `state`.
 
     Attributes:

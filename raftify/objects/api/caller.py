@@ -64,6 +64,7 @@ from raftify.objects.state.definition import definition_of
 from raftify.objects.state.jobs.effects import EffectFunction
 from raftify.objects.state.state import State
 from raftify.objects.state.tables.table import K, Table, TableKey
+from raftify.objects.store.replica import Replica
 from raftify.objects.tracing.spans import may_trace, start_span
 from raftify.objects.watch.change import Change, watched_keys
 from raftify.objects.watch.history import WatchRequest, WatchUpdate, watch_request
@@ -114,7 +115,7 @@ def create_session(
         if isinstance(target, RaftServiceClient):
             has_threads = target.lacks_isolation()
         else:
-            has_threads = target.state_machine().lacks_isolation
+            has_threads = cast("Replica", target.state_machine()).lacks_isolation
         return _MAX_ATTEMPTS_WITH_THREADS if has_threads else _MAX_ATTEMPTS
 
     return Session(
@@ -488,8 +489,10 @@ class StateCaller(Generic[S]):
 
     async def _request(self, data: bytes, timeout: float) -> bytes:
         """Send a request without a session to the leader."""
+        target = self._connected()[0]
+        sender = target.extension if isinstance(target, Raft) else target
         try:
-            return await self._connected()[0].request(data, timeout=timeout)
+            return await sender.request(data, timeout=timeout)
         except LocalApplyPending as error:  # a worker does not read the state of its node
             return cast("bytes", error.result)
 

@@ -54,9 +54,11 @@ class JsonCommands:
         *,
         is_administrator: bool,
     ) -> None:
-        request: Callable[..., Awaitable[bytes]] = target.request
+        request: Callable[..., Awaitable[bytes]]
         if isinstance(target, Raft):
-            request = partial(target.request, caller=caller)
+            request = partial(target.extension.request, caller=caller)
+        else:
+            request = target.request
         if is_administrator:
             request = as_administrator(request)
 
@@ -111,7 +113,7 @@ async def _query_on_member(raft: Raft, data: bytes, timeout: float) -> bytes:
         if raft.is_leader() or now() >= deadline:
             raise
     left = max(deadline - now(), 0.001)
-    return await raft.request(RELAY_PREFIX + data, timeout=left, caller=_RELAYING_MEMBER)
+    return await raft.extension.request(RELAY_PREFIX + data, timeout=left, caller=_RELAYING_MEMBER)
 
 
 async def read_methods(target: Raft | RaftServiceClient, timeout: float) -> list[MethodDescription]:

@@ -97,7 +97,7 @@ def serve_json(raft: Raft, definition: Definition) -> AbstractAsyncContextManage
         _SERVICE + name: GrpcMethod(partial(_with_details, handler), is_short=True)
         for name, handler in handlers.items()
     }
-    return raft.services().serve(methods)
+    return raft.extension.services().serve(methods)
 
 
 class JsonService:
@@ -106,7 +106,7 @@ class JsonService:
     def __init__(self, raft: Raft, definition: Definition) -> None:
         self._raft = raft
         self._definition = definition
-        self._router = raft.services()
+        self._router = raft.extension.services()
         self._config = self._router.config
         #: Returns the `JsonCommands` for a `Caller` and `is_administrator`.
         self._commands_of = lru_cache(_MAX_SESSIONS)(partial(JsonCommands, raft))

@@ -1,6 +1,7 @@
 """Member and MemberService: connect a `State` class to a running `Raft`.
 
-`MemberService` creates the parts of one start of a member, and gives its handlers to `Raft.serve`:
+`MemberService` creates the parts of one start of a member, and gives its handlers to
+`ServiceCalls.serve`:
 
 - A request goes to the leader's `Pipeline`. It is a command, or an operator's request to retry,
   drop or resume jobs (timers and effects), or to correct a record. An operator's request for a page
@@ -193,7 +194,7 @@ class MemberService:
             raft, definition, partial(self._shapes.check_class, ShapeMismatch)
         )
         self._start_counting_jobs(environment, clocks)
-        raft.serve(
+        raft.extension.serve(
             Service(
                 request=self.request,
                 start_query=self._start_query,
@@ -283,7 +284,7 @@ class MemberService:
         has applied it. So even a new member has the stored shape before it sends a command.
         """
         self._shapes.check_class(UnsupportedCommand)
-        return self._raft.request(data, timeout=timeout)
+        return self._raft.extension.request(data, timeout=timeout)
 
     def request(self, data: bytes, caller: Caller, deadline: float) -> Awaitable[bytes]:
         """See `Service.request`."""

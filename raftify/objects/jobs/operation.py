@@ -154,7 +154,7 @@ async def pause_at_start(raft: Raft[Replica]) -> None:
     request = operate_request(Operate("pause", is_start=True))
     while True:
         try:
-            await raft.request(request)
+            await raft.extension.request(request)
         except RaftifyError:
             if raft.metrics().has_ended:
                 return

@@ -113,7 +113,7 @@ class SurvivalReports:
         self._timer = None
         self._note_blocking()
         if self._open and self._loop.time() > self._blocked_at + _BLOCKED_MEMORY * self._unit:
-            report = Survived(term, self._raft.leadership(term).is_stopping)
+            report = Survived(term, self._raft.extension.leadership(term).is_stopping)
             self._unsent.append(report)
             task = asyncio.create_task(self._send(report), name="raftify-survived")
             self._sending.add(task)
@@ -175,7 +175,7 @@ class SurvivalReports:
     async def _send(self, report: Survived) -> None:
         while True:
             try:
-                await self._raft.request(operate_request(report))
+                await self._raft.extension.request(operate_request(report))
             except RaftifyError as error:
                 if self._is_stopping or isinstance(error, NodeStopped):
                     return

@@ -7,8 +7,8 @@ more, its commands continue at 109 s. A restart loses the time since the last en
 leader writes an entry every 10 s (`executor.py`).
 
 A timer that has run early cannot be undone, so a wrong wall clock must not reach the commands. The
-members measure each other's clocks (`Raft.majority_clock`). If the clock of this member is more
-than `MAX_SKEW` ahead of a majority or behind it, the member uses the nearest clock of that
+members measure each other's clocks (`ServiceCalls.majority_clock`). If the clock of this member is
+more than `MAX_SKEW` ahead of a majority or behind it, the member uses the nearest clock of that
 majority. This needs three voters. `concurrency/wall_clock.py` has all rules.
 
 The first measurement takes up to three election timeouts. If the clock is far from the stored time,
@@ -59,7 +59,7 @@ class MemberClocks:
         replica = raft.state_machine()
         self._replica = replica
         self._machine = machine
-        self._majority = raft.majority_clock
+        self._majority = raft.extension.majority_clock
         self._leader_id = raft.get_leader_id
         self._loop = asyncio.get_running_loop()
         self._wait_seconds = _WAIT_TIMEOUTS * election_timeout

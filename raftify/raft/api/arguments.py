@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 from dataclasses import replace
+from inspect import iscoroutinefunction
 from random import Random
 
 from raftify.errors import ConfigError
@@ -18,7 +19,13 @@ from raftify.raft.config.protection import check_protected, with_environment
 from raftify.raft.config.secret import SecretTls
 from raftify.raft.node.start.discovery import ClusterSettings
 from raftify.raft.peers import Address, check_machine_name, reachable_address, split_addresses
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.state_machine import (
+    AbstractLogEntry,
+    AbstractStateMachine,
+    PersistentStateMachine,
+    StreamingStateMachine,
+    service_attributes,
+)
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.transport.grpc_transport import GrpcTransport
 from raftify.raft.transport.interface import Transport
@@ -55,13 +62,35 @@ def check_machine(address_name: str, address: str, machine_name: str, machine: o
         raise ConfigError(
             f"{machine_name} must be an instance of an AbstractStateMachine, not {machine!r:.60}"
         )
-    version: object = machine.program_version
+    _check_methods(machine)
+    version: object = service_attributes(machine).program_version
     if not isinstance(version, bytes) or len(version) > MAX_VERSION_BYTES:
         raise ConfigError(
             f"program_version must be at most {MAX_VERSION_BYTES} bytes, because each connection "
             f"carries it, not {short_repr(version)}"
         )
     return parsed
+
+
+def _check_methods(machine: AbstractStateMachine) -> None:
+    """Refuse now what would fail only at the first snapshot, restart or proposal."""
+    names = ["applied_index"]
+    if isinstance(machine, StreamingStateMachine):
+        names += ["write_snapshot", "read_snapshot"]
+    if isinstance(machine, PersistentStateMachine):
+        names += ["apply", "read_checkpoint", "resume", "reset", "close"]
+    methods = {f"{type(machine).__name__}.{name}": getattr(machine, name) for name in names}
+    kind: object = machine.entry_type
+    if kind is not None:
+        if not (isinstance(kind, type) and issubclass(kind, AbstractLogEntry)):
+            raise ConfigError(
+                f"entry_type must be one subclass of AbstractLogEntry, not {short_repr(kind)}: "
+                "for several classes, use their common base class"
+            )
+        methods[f"{kind.__name__}.decode"] = kind.decode
+    for name, method in methods.items():
+        if iscoroutinefunction(method):
+            raise ConfigError(f"{name} must be a plain `def`, because the node does not await it")
 
 
 def node_config(config: Config, addresses: Iterable[str | None]) -> Config:

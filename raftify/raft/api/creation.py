@@ -7,16 +7,15 @@ would apply each entry to it twice.
 from __future__ import annotations
 
 import logging
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from pathlib import Path
 from random import Random
 from typing import Literal
 from weakref import WeakValueDictionary
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import check_bool, user_path
 from raftify.raft.config import Config
 from raftify.raft.node.node import RaftNode
 from raftify.raft.node.start.discovery import ClusterSettings
@@ -40,16 +39,14 @@ _nodes_by_machine: WeakValueDictionary[int, RaftNode] = WeakValueDictionary()
 
 
 def open_storage(
-    data_dir: str | os.PathLike[str],
+    path: Path,
     backend: Literal["lmdb", "rocksdb"],
     config: Config,
     logger: logging.Logger,
     *,
     rejoin: bool,
 ) -> StableStorage:
-    """Check these arguments of `Raft.open`, and open or create the storage in `data_dir`."""
-    check_bool("rejoin", rejoin)
-    path = user_path("data_dir", data_dir)
+    """Open or create the storage of `Raft.open` in the directory `path`."""
     return open_data_directory(
         lambda: open_backend(backend, path, config),
         lambda: set_aside_log(path),

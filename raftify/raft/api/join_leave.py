@@ -50,11 +50,7 @@ async def join(
     deadline = Deadline(timeout)
     state = node.state
     own = _find_own_ticket(state, tickets)
-    await state.wait_until(
-        lambda: state.running is RunningState.RUNNING,
-        timeout=timeout,
-        what="the start of the node with `run`",
-    )
+    await wait_until_running(state, timeout)
     if state.membership.peers and state.membership.cluster_uid != own.cluster_uid:
         raise JoinRejected(
             f"{state.label} has the data of another cluster than the one that issued the "
@@ -81,6 +77,15 @@ async def join(
             timeout=deadline.remaining(),
             what="receiving the membership",
         )
+
+
+async def wait_until_running(state: NodeState, timeout: float) -> None:
+    """Wait for the start of a node whose `run` may have just been put into a task."""
+    await state.wait_until(
+        lambda: state.running is RunningState.RUNNING,
+        timeout=timeout,
+        what="the start of the node with `run`",
+    )
 
 
 def _find_own_ticket(state: NodeState, tickets: Sequence[ClusterJoinTicket]) -> ClusterJoinTicket:

@@ -1,4 +1,4 @@
-"""The calls of `Raft` for a program that computes its entries on the leader.
+"""`Raft.extension`: the calls for a program that computes its entries on the leader.
 
 Each member calls `serve` with its `Service`. `request` on any member then reaches the handler on
 the leader, which appends entries through a `Leadership`. These entries have a header that no client
@@ -19,10 +19,12 @@ from raftify.raft.client.payloads import payload
 from raftify.raft.node.node import RaftNode
 from raftify.raft.service import Caller, Service
 from raftify.raft.sessions import LEADER_HEADER, RESERVE_HEADER
+from raftify.raft.transport.grpc_transport import GrpcTransport
+from raftify.raft.transport.incoming.services import GrpcRouter
 
 
 class Leadership:
-    """This node as the leader of one term; see `Raft.leadership`. Use it on the event loop.
+    """This node as the leader of one term; see `ServiceCalls.leadership`. Use it on the event loop.
 
     Provisional: a minor release can change this class.
     """
@@ -51,9 +53,9 @@ class Leadership:
                 future is done by then. If it knows the outcome of `apply`, it can set the result of
                 the future that your `Service` has returned, and return True. Otherwise it returns
                 False. An exception or another value is logged, and counts as False. After True,
-                later reads see the entry, but `Raft.request` does not wait until it is applied.
-                `apply` must accept such an entry: the node logs an error if it raises RejectEntry,
-                but cannot take the answer back.
+                later reads see the entry, but `ServiceCalls.request` does not wait until it is
+                applied. `apply` must accept such an entry: the node logs an error if it raises
+                RejectEntry, but cannot take the answer back.
 
         Raises:
             ConfigError: an argument is invalid.
@@ -145,14 +147,16 @@ class Leadership:
 
 
 class ServiceCalls:
-    """The part of `Raft` that works with a `Service`."""
+    """The calls of a node that work with a `Service`. `Raft.extension` returns this object.
 
-    _node: RaftNode[Any]
+    Provisional: a minor release can change this class.
+    """
+
+    def __init__(self, node: RaftNode[Any]) -> None:
+        self._node = node
 
     def serve(self, service: Service) -> None:
         """Let the handlers of `service` answer requests, queries and streams on this node.
-
-        Provisional: a minor release can change this method.
 
         Call it on each member, before or directly after its start. Calls that arrive in the first
         second after the start wait for the service.
@@ -168,8 +172,6 @@ class ServiceCalls:
         self, data: bytes, *, timeout: float | None = None, caller: Caller | None = None
     ) -> bytes:
         """Send `data` to the leader's `Service`; return its result. `data` is not appended.
-
-        Provisional: a minor release can change this method.
 
         A follower forwards the request like a proposal, and waits until it has applied all entries
         that the leader had applied with the result. These lack an entry that the service has
@@ -225,8 +227,6 @@ class ServiceCalls:
     def majority_clock(self) -> tuple[float, float] | None:
         """Return two bounds for the right time, by the wall clocks of the other voters.
 
-        Provisional: a minor release can change this method.
-
         The clocks of a majority of all voters show the first time or a later one, and those of a
         majority show the second time or an earlier one. So a clock outside of the bounds differs
         from a majority. Both are seconds since the Unix epoch, and infinite with fewer than three
@@ -241,9 +241,18 @@ class ServiceCalls:
     def leadership(self, term: int) -> Leadership:
         """Return the calls that only the leader of `term` can make, for `on_leader_change`.
 
-        Provisional: a minor release can change this method.
-
         Raises:
             ConfigError: `term` is not a term.
         """
         return Leadership(self._node, check_term(term))
+
+    def services(self) -> GrpcRouter:
+        """Return the object that serves further gRPC methods on this node's client port.
+
+        Raises:
+            ConfigError: the node was not started, or has another transport than gRPC.
+        """
+        transport = self._node.context.transport
+        if not isinstance(transport, GrpcTransport) or transport.services is None:
+            raise ConfigError("further services need a running node with the gRPC transport")
+        return transport.services

@@ -86,6 +86,7 @@ from raftify.raft.state_machine import AbstractLogEntry
 from raftify.raft.transport import connect as connect_over_grpc
 from raftify.raft.transport.interface import Handshake, NodeApi, RemoteNode
 from raftify.raft.transport.protocol.handshake import sender_proof
+from raftify.raft.wire.raft_service_pb2 import ProposeArgs
 from raftify.raft.wire.report import Metrics, NodeReport, metrics_fields
 
 T = TypeVar("T")
@@ -264,7 +265,7 @@ class RaftServiceClient(MembershipChanges):
         if all addresses belong to other programs.
 
         Args:
-            names: like `AbstractStateMachine.program_names`. The first name of the client must be
+            names: like `ServiceAttributes.program_names`. The first name of the client must be
                 among those of the node, or the first name of the node among those of the client.
         """
         self._endpoints.program_names = tuple(text("name", n) for n in as_list("names", names))
@@ -279,7 +280,7 @@ class RaftServiceClient(MembershipChanges):
     # -- proposals and reads ----------------------------------------------------------------
 
     async def propose(
-        self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
+        self, data: bytes | AbstractLogEntry | ProposeArgs, *, timeout: float | None = None
     ) -> bytes:
         """Replicate one entry; return the result of the state machine's `apply` on the leader.
 

@@ -462,7 +462,7 @@ class MembershipChanges(ABC):
         return await self.add_peers(peers, timeout=timeout)
 
     async def add_peers(
-        self, peers: Mapping[int, str] | Peers, *, timeout: float | None = None
+        self, peers: Mapping[int, str | Peer], *, timeout: float | None = None
     ) -> Membership:
         """Add several members in one change. They become voters, except those with role LEARNER.
 

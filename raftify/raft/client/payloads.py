@@ -16,6 +16,7 @@ from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, Rafti
 from raftify.errors.arguments import as_list, short_repr
 from raftify.raft.state_machine import AbstractLogEntry
 from raftify.raft.wire import codec
+from raftify.raft.wire.raft_service_pb2 import ProposeArgs
 
 
 def payload(data: object, what: str = "a proposal") -> bytes:
@@ -26,6 +27,10 @@ def payload(data: object, what: str = "a proposal") -> bytes:
     """
     if type(data) is bytes:
         return data
+    if isinstance(data, ProposeArgs):  # as in raftify for Rust
+        if data.timeout_ms:
+            raise ConfigError("timeout_ms is only for the generated stub: pass `timeout` instead")
+        return data.msg
     encoded: object = data.encode() if isinstance(data, AbstractLogEntry) else data
     if isinstance(encoded, bytes | bytearray | memoryview):
         return bytes(encoded)

@@ -73,8 +73,9 @@ class Session:
     call, and the next call registers it again. With TLS, only callers with the same name in their
     certificate can use it.
 
-    A `Service` can keep its own sessions: its callers create `Session(raft.request, timeout)`, and
-    it reads their requests with `split`. It must check that a session belongs to `Caller.owner`.
+    A `Service` can keep its own sessions: its callers create `Session(raft.extension.request,
+    timeout)`, and it reads their requests with `split`. It must check that a session belongs to
+    `Caller.owner`.
 
     Args:
         propose: sends one attempt, and takes a `timeout`.

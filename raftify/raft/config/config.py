@@ -28,7 +28,7 @@ from raftify.errors.arguments import user_path
 from raftify.raft.config import load
 from raftify.raft.config.secret import Secrets, SecretTls, choose_secrets, parse_secrets
 from raftify.raft.config.tls import TlsConfig
-from raftify.raft.peers import Peers
+from raftify.raft.peers import Peer, Peers
 
 MIB = 1 << 20
 #: Numeric settings that can be 0, usually to turn a feature off. All others must be above 0.
@@ -88,8 +88,9 @@ class Config:
             each other. Set it if several clusters run in one network. A client rejects the nodes of
             another cluster, unless it has the default name.
         initial_peers: all initial members, including this node, to create a cluster without
-            joining. The value must be the same on all nodes, because it determines the first
-            membership. It is used only if the log is empty.
+            joining: `{id: "host:port"}`, or `Peers` with roles. The value must be the same on all
+            nodes, because it determines the first membership. It creates no cluster if the log has
+            entries, or if the node has the id of a ticket.
         learner: if True, a node that starts with `Raft.open` joins its cluster as a learner and
             stays one: it has all data, but no vote. The node never creates a cluster. An operator
             can promote it.
@@ -207,7 +208,7 @@ class Config:
 
     raft_config: RaftConfig = field(default_factory=RaftConfig)
     cluster_id: str = "default"
-    initial_peers: Peers | None = None
+    initial_peers: Peers | Mapping[int, str | Peer] | None = None
     learner: bool = False
     secret: Secrets | None = field(default=None, repr=False)
     tls: TlsConfig | None = None
@@ -374,9 +375,10 @@ class Config:
         problems = self._number_problems() + self._path_problems()
         if not isinstance(self.cluster_id, str) or not self.cluster_id.strip():
             problems.append("cluster_id must be a non-empty string")
-        peers: object = self.initial_peers
-        if peers is not None and not isinstance(peers, Peers):
-            problems.append(f"initial_peers must be Peers({{1: 'host:port', ...}}), not {peers!r}")
+        try:
+            initial_peers_of(self)
+        except ConfigError as error:
+            problems.append(f"initial_peers: {error}")
         tls: object = self.tls
         if isinstance(tls, TlsConfig):
             problems += [f"tls: {problem}" for problem in tls.problems()]
@@ -459,3 +461,9 @@ def has_default_path(config: Config, name: str) -> bool:
     """Return True if the program has not chosen the path in the setting `name`."""
     path = getattr(config, name)
     return path == getattr(Config(), name) or (name, path) in _default_paths
+
+
+def initial_peers_of(config: Config) -> Peers | None:
+    """Return `Config.initial_peers`, which can also be a dict. Raises ConfigError."""
+    peers = config.initial_peers
+    return peers if peers is None or isinstance(peers, Peers) else Peers(peers)

@@ -2,11 +2,11 @@
 
 Provisional: a minor release can change this module.
 
-`Raft.services` returns the `GrpcRouter`, whose `serve` adds methods. They have the TLS settings,
-roles and limits of the node. `run_stream` opens a bidirectional stream to one of them from another
-process. `serve_gateway` only opens an HTTP port. The handler that it gets must check each caller
-with `GrpcRouter.admit`, and can then run a method with `GrpcRouter.call`. `decode_protobuf` decodes
-a message, optionally with a limit for its fields.
+`ServiceCalls.services` returns the `GrpcRouter`, whose `serve` adds methods. They have the TLS
+settings, roles and limits of the node. `run_stream` opens a bidirectional stream to one of them
+from another process. `serve_gateway` only opens an HTTP port. The handler that it gets must check
+each caller with `GrpcRouter.admit`, and can then run a method with `GrpcRouter.call`.
+`decode_protobuf` decodes a message, optionally with a limit for its fields.
 
 This module is the entry point for the upper layers. Most of its names are imported from
 `incoming/services.py`, which explains how a call is served.

@@ -283,13 +283,13 @@ class Error(_message.Message):
     reason: str
     def __init__(self, kind: _Optional[str] = ..., message: _Optional[str] = ..., leader_id: _Optional[int] = ..., leader_address: _Optional[str] = ..., acked_by_quorum: bool = ..., proof: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
-class ProposeRequest(_message.Message):
-    __slots__ = ("data", "timeout_ms")
-    DATA_FIELD_NUMBER: _ClassVar[int]
+class ProposeArgs(_message.Message):
+    __slots__ = ("msg", "timeout_ms")
+    MSG_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
-    data: bytes
+    msg: bytes
     timeout_ms: int
-    def __init__(self, data: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, msg: _Optional[bytes] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class ProposeResponse(_message.Message):
     __slots__ = ("result", "applied_index")

@@ -36,7 +36,7 @@ class RaftServiceStub(object):
                 )
         self.Propose = channel.unary_unary(
                 '/raftify.RaftService/Propose',
-                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.SerializeToString,
+                request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeArgs.SerializeToString,
                 response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.FromString,
                 )
         self.QueryStream = channel.stream_stream(
@@ -360,7 +360,7 @@ def add_RaftServiceServicer_to_server(servicer, server):
             ),
             'Propose': grpc.unary_unary_rpc_method_handler(
                     servicer.Propose,
-                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.FromString,
+                    request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeArgs.FromString,
                     response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.SerializeToString,
             ),
             'QueryStream': grpc.stream_stream_rpc_method_handler(
@@ -563,7 +563,7 @@ class RaftService(object):
             timeout=None,
             metadata=None):
         return grpc.experimental.unary_unary(request, target, '/raftify.RaftService/Propose',
-            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeRequest.SerializeToString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeArgs.SerializeToString,
             raftify_dot_raft_dot_wire_dot_raft__service__pb2.ProposeResponse.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)

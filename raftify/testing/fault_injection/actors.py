@@ -217,15 +217,14 @@ class WorkloadClient(Actor):
         return call
 
     async def read(self, node: SimulatedNode, operation: Any, timeout: float) -> Call:
-        """Read at `node` with `read_index` or `query`."""
+        """Read at `node` with `Raft.read` or `query`."""
         workload = self.context.workload
         query = workload.encode_query(operation) if self.random.random() < 0.3 else None
 
         async def read(raft: Raft) -> Any:
             if query is not None:
                 return workload.decode(operation, await raft.query(query, timeout=timeout))
-            await raft.read_index(timeout=timeout)
-            return workload.read(raft.state_machine(), operation)
+            return await raft.read(lambda state: workload.read(state, operation), timeout=timeout)
 
         call = self._read_recorder().call(self.name, operation)
         await self._call_node(node, call, timeout, read, timeout + GRACE)

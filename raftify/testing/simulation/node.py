@@ -285,7 +285,7 @@ class SimulatedNode(Generic[Machine_co]):
             cluster=replace(settings, was_member=self.storage.was_set_aside),
         )
         self._runtime.state.on_change = self.on_step
-        self.facade = Raft(self._runtime)
+        self.facade = Raft._of(self._runtime)
         self.task = cluster.loop.create_task(self._run(self.facade), name="run")
 
     def _create_threads(self, process: Process, random: Random) -> Executors:
@@ -637,14 +637,22 @@ class _NodeView:
 class _RaftProxy:
     """Has the attributes of the node's `Raft`. Its coroutines run in the node's process."""
 
-    def __init__(self, node: SimulatedNode) -> None:
+    def __init__(
+        self, node: SimulatedNode, select: Callable[[Raft], object] = lambda raft: raft
+    ) -> None:
         self._node = node
+        #: Returns the object with the attributes: the `Raft`, or its `extension`.
+        self._select = select
+
+    @property
+    def extension(self) -> _RaftProxy:
+        return _RaftProxy(self._node, lambda raft: raft.extension)
 
     def __getattr__(self, name: str) -> Any:
         node = self._node
         if node.facade is None:
             raise NodeStopped(f"{node.name} was never started")
-        value = getattr(node.facade, name)
+        value = getattr(self._select(node.facade), name)
         if not inspect.iscoroutinefunction(value):
             return value
 
@@ -652,7 +660,9 @@ class _RaftProxy:
             text = describe_call(name, args, kwargs)
             record_result = node.cluster.record_call(node.view, text)
             try:
-                result = await node.call(lambda raft: getattr(raft, name)(*args, **kwargs))
+                result = await node.call(
+                    lambda raft: getattr(self._select(raft), name)(*args, **kwargs)
+                )
             except (Exception, asyncio.CancelledError) as error:
                 record_result(type(error).__name__, str(error).encode())
                 raise

@@ -8,7 +8,7 @@ import json
 import subprocess
 import sys
 from base64 import b64decode, b64encode
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from io import BytesIO
 from typing import cast
 
@@ -142,14 +142,20 @@ class StateMachineSuite:
             assert self.state_of(machine) == self.state_of(other)
 
     def test_later_entries_do_not_change_a_snapshot(self) -> None:
-        machine = self.make()
+        """A node applies entries before it calls the function that `write_snapshot` returns."""
         entries = self.entries()
-        apply_all(machine, entries[:1])
-        before, snapshot, index = self.state_of(machine), _snapshot(machine), machine.entry_index
-        apply_all(machine, entries[1:])
-        copy = self.make()
-        _restore(copy, snapshot, index)
-        assert self.state_of(copy) == before
+        for done in range(len(entries)):
+            machine = self.make()
+            apply_all(machine, entries[:done])
+            before, index = self.state_of(machine), machine.entry_index
+            finish = _begin_snapshot(machine)
+            apply_all(machine, entries[done:])
+            copy = self.make()
+            _restore(copy, finish(), index)
+            assert self.state_of(copy) == before, (
+                "the snapshot has the effects of later entries, so a restart would apply them "
+                "twice: copy each object that `apply` changes before the snapshot method returns"
+            )
 
     def test_restore_replaces_the_whole_state(self) -> None:
         """A follower can receive a snapshot when it already has a state."""
@@ -231,12 +237,25 @@ def apply_all(machine: AbstractStateMachine, entries: Sequence[bytes]) -> list[b
     """Apply `entries` in order. Return the results."""
     results = []
     for entry in entries:
+        if not _is_decodable(machine, entry):
+            results.append(Rejection.of(RejectEntry("the leader cannot decode the proposal")))
+            continue
         machine.entry_index += 1
         try:
             results.append(cast("bytes", _run(machine.apply(entry))))
         except RejectEntry as error:
             results.append(Rejection.of(error))
     return results
+
+
+def _is_decodable(machine: AbstractStateMachine, entry: bytes) -> bool:
+    """Return False if a leader would keep `entry` away from `apply`."""
+    try:
+        if machine.entry_type is not None:
+            machine.entry_type.decode(entry)
+    except Exception:  # noqa: BLE001 - as on the leader
+        return False
+    return True
 
 
 def digest_of(machine: AbstractStateMachine) -> bytes:
@@ -248,6 +267,22 @@ def digest_of(machine: AbstractStateMachine) -> bytes:
 
 def _snapshot(machine: AbstractStateMachine) -> bytes:
     return cast("bytes", _run(machine.snapshot()))
+
+
+def _begin_snapshot(machine: AbstractStateMachine) -> Callable[[], bytes]:
+    """Run the part of a snapshot that excludes `apply`. Return a function for the rest."""
+    if not isinstance(machine, StreamingStateMachine):
+        data = _snapshot(machine)
+        return lambda: data
+    file = BytesIO()
+    write = machine.write_snapshot(file)
+
+    def finish() -> bytes:
+        if write is not None:
+            write()
+        return file.getvalue()
+
+    return finish
 
 
 def _restore(machine: AbstractStateMachine, snapshot: bytes, index: int) -> None:

@@ -70,7 +70,7 @@ def call_on(store: Store) -> EtcdCall:
         return query(store, *arguments)
 
     node = Mock(read=read, stale=lambda: Mock(read=read))
-    node.raft.services().config = Config()
+    node.raft.extension.services().config = Config()
     member = EtcdMember(node, Mock())
     member.identity = dict  # type: ignore[method-assign]
     return EtcdCall(member, AsyncMock(caller_lock=asyncio.Lock()), None)
@@ -168,7 +168,7 @@ async def test_a_large_read_does_not_wait_for_all_those_of_another_caller() -> N
         return finished(None)
 
     node = Mock(read=AsyncMock(side_effect=ResultTooLarge("")), stale=lambda: Mock(read=read))
-    node.raft.services().config = Config()
+    node.raft.extension.services().config = Config()
     member = EtcdMember(node, Mock())
     flood, other = (EtcdCall(member, AsyncMock(caller_lock=asyncio.Lock()), None) for _ in range(2))
     floods = (flood.read(Mock(), write) for _ in range(50))
@@ -233,7 +233,7 @@ async def test_a_client_that_does_not_read_loses_the_place_for_large_responses(
 ) -> None:
     await start(server)
     await server.put_large(9)
-    counted = server.node.raft.services()._servicer._budget  # type: ignore[attr-defined]
+    counted = server.node.raft.extension.services()._servicer._budget  # type: ignore[attr-defined]
     connection = await RawConnection.open(server.address)
     server.stack.push_async_callback(connection.close)
     stream = connection.call("/etcdserverpb.KV/Range")
@@ -266,7 +266,7 @@ async def test_puts_pass_during_a_read_of_50000_keys(server: Server, port: str) 
             return len((await r.json())["kvs"])
 
     reading, puts = asyncio.create_task(read()), 0
-    counted = server.node.raft.services()._servicer._budget  # type: ignore[attr-defined]
+    counted = server.node.raft.extension.services()._servicer._budget  # type: ignore[attr-defined]
     while not reading.done():
         await server.call("Put", pb.PutRequest(key=b"other"))
         is_sending = bool(counted.watcher.unread)  # the gateway converts the response then

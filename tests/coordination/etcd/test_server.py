@@ -136,7 +136,7 @@ async def test_calls_of_etcd_have_the_limits_of_the_client_port(server: Server) 
             connection = await RawConnection.open(server.address)
             stack.push_async_callback(connection.close)
             connection.call("/etcdserverpb.KV/Txn")
-        while len(server.node.raft.services()._calls) < 2:  # noqa: ASYNC110 - there is no event
+        while len(server.node.raft.extension.services()._calls) < 2:  # noqa: ASYNC110 - there is no event
             await asyncio.sleep(0.005)
         assert "max_client_calls" in await server.call("Txn", pb.TxnRequest()).details()
         assert (await server.post("kv/txn"))[0] == 429
@@ -436,7 +436,7 @@ async def test_the_gateway_closes_a_connection_that_does_not_read(
 ) -> None:
     await server.start()
     await server.put_large(16)  # more than the buffers of the kernel
-    counted = server.node.raft.services()._servicer._budget  # type: ignore[attr-defined]
+    counted = server.node.raft.extension.services()._servicer._budget  # type: ignore[attr-defined]
     request = {"create_request": {"range_end": "AA==", "start_revision": 1}}
     async with server.http.post("/v3/watch", json=request) as response:
         monkeypatch.setattr(watcher, "UNREAD_SECONDS", 0)

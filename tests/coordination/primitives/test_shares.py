@@ -67,7 +67,7 @@ class Programs:
                 stream = await self.etcd("Watch")
                 await stream.write(ALL_KEYS)
                 assert (await stream.read()).created
-        budget = self.member.raft.services()._servicer._budget  # type: ignore[attr-defined]
+        budget = self.member.raft.extension.services()._servicer._budget  # type: ignore[attr-defined]
         async with asyncio.timeout(PATIENCE):
             while not (budget._waiting and budget.held >= budget.limit // 4):
                 await self.member.map("large", str).set("a", "x" * 400_000)

@@ -112,7 +112,7 @@ async def test_all_members_have_the_quota_and_warn_before_it(members: ServiceMem
     caller = members.callers[follower]
     await follower.call(lambda _: caller.set_limit("data_bytes", 10_000))
     with pytest.raises(UnsupportedCommand):  # as an entry of the leader, it would stop all members
-        await follower.call(lambda raft: raft.request(b"coordination/1/expire \x90"))
+        await follower.call(lambda raft: raft.extension.request(b"coordination/1/expire \x90"))
     await members.call(leader, Coordination.put, Put(b"a", bytes(7500)))
     assert not leader.machine.problems
     await members.call(leader, Coordination.put, Put(b"b"))

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftify import Leadership
+from raftify.extensions import Leadership
 from tests.objects.leader.ledger import RUNS, Gate
 
 

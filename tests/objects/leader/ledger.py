@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from raftify import Leadership, State, Table, command, context, query
+from raftify import State, Table, command, context, query
+from raftify.extensions import Leadership
 from raftify.objects.state.definition import definition_of
 from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
 from raftify.testing.simulation import SimulatedNode
@@ -117,10 +118,10 @@ class RawSession:
 
     @classmethod
     async def open(cls, node: SimulatedNode[Any]) -> RawSession:
-        return cls(node, int.from_bytes(await node.raft.request(OPEN_ENTRY)))
+        return cls(node, int.from_bytes(await node.raft.extension.request(OPEN_ENTRY)))
 
     async def call(self, number: int, method: Any, *args: object) -> Any:
-        result = await self.node.raft.request(request_of(self.id, number, method, *args))
+        result = await self.node.raft.extension.request(request_of(self.id, number, method, *args))
         return LEDGER.commands[method.__name__].decode_result(result)
 
 

@@ -155,7 +155,9 @@ async def test_a_rejected_entry_stores_no_result(members: Members, gate: Gate) -
     session = await RawSession.open(leader)
     call, entry = await gate.hold(members, session.call(0, Ledger.deposit, 1))
     other = next_entry(leader.machine, Changes())
-    await leader.call(lambda raft: raft.leadership(leader.runtime.state.term).append(other))
+    await leader.call(
+        lambda raft: raft.extension.leadership(leader.runtime.state.term).append(other)
+    )
     with pytest.raises(RejectEntry, match="another state"):
         await entry.release()
     assert await session.call(0, Ledger.deposit, 1) == await call == await balance(members) == 1
@@ -180,11 +182,11 @@ async def test_the_log_refuses_an_entry_and_accepts_the_next_one(
     else:
         members.cluster.network.isolate(absent.name)
         transfer = asyncio.create_task(leader.raft.transfer_leader(absent.id, timeout=0.5))
-        await members.cluster.until(lambda: leader.raft.leadership(1).is_transferring)
+        await members.cluster.until(lambda: leader.raft.extension.leadership(1).is_transferring)
         t2.release()
         with suppress(RaftifyError):
             await transfer
-        await members.cluster.until(lambda: not leader.raft.leadership(1).is_transferring)
+        await members.cluster.until(lambda: not leader.raft.extension.leadership(1).is_transferring)
     with pytest.raises(RejectEntry, match="another state"):
         await t3.release()
     assert type(t2.future.exception()) is refusal
@@ -213,7 +215,9 @@ async def test_a_caller_cannot_propose_an_entry(members: Members) -> None:
                 with pytest.raises((RejectEntry, SessionExpired)):
                     await propose(header + entry)
     assert (await balance(members), all_records(leader.machine)) == (0, before)
-    await leader.call(lambda raft: raft.leadership(leader.runtime.state.term).append(entry))
+    await leader.call(
+        lambda raft: raft.extension.leadership(leader.runtime.state.term).append(entry)
+    )
     assert await balance(members) == 7
 
 

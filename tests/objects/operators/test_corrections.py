@@ -10,9 +10,10 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify import Caller, Table
+from raftify import Table
 from raftify.cli.objects.records import send_correction
 from raftify.errors import OutcomeUnknown, PermissionDenied, QuotaExceeded, RaftifyError, Rejected
+from raftify.extensions import Caller
 from raftify.objects.leader.corrections.messages import Correction, etag_of
 from raftify.objects.prefixes import ADMINISTRATOR_PREFIX, CORRECTION_PREFIX
 from raftify.objects.store.records import SHAPE

@@ -301,7 +301,7 @@ async def test_calls_without_a_template_cause_no_further_starts(
             with pytest.raises(CodeUnavailable, match="no memory"):
                 await node.call(Hazards.add)
         with pytest.raises(CodeUnavailable, match="no memory"):
-            await node.raft.request(operate_request(Operate("pause")))
+            await node.raft.extension.request(operate_request(Operate("pause")))
     assert times[1] - times[0] >= 0.24
     await until(lambda: replica.can_lead, 60)
     await node.call(Hazards.add)

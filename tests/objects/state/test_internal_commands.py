@@ -7,8 +7,9 @@ from typing import Any
 
 import pytest
 
-from raftify import Caller, Client, State, Table, command, context, query
+from raftify import Client, State, Table, command, context, query
 from raftify.errors import ConfigError, PermissionDenied
+from raftify.extensions import Caller
 from raftify.objects.prefixes import ADMINISTRATOR_PREFIX
 from raftify.objects.state.definition import definition_of
 from raftify.testing import MemoryCluster, check

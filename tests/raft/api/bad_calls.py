@@ -111,15 +111,19 @@ RAFT: Final[Table] = {
     "send_message": {"message": "message", "timeout": "timeout"},
     "state_machine": {},
     "storage": {},
+    "read": {"function": "callback", "stale": "flag", "timeout": "timeout"},
+    "lifespan": {"app": "anything"},
+    "inspect": {"decoder": "decoder"},
+    "metrics": {},
+    "watch": {"interval": "interval"},
+    "wait": _TIMED,
+}
+EXTENSION: Final[Table] = {
     "services": {},
     "majority_clock": {},
     "serve": {"service": "service"},
     "request": {"data": "payload", "timeout": "timeout", "caller": "caller"},
     "leadership": {"term": "term"},
-    "inspect": {"decoder": "decoder"},
-    "metrics": {},
-    "watch": {"interval": "interval"},
-    "wait": _TIMED,
 }
 WAIT: Final[Table] = {
     "until": {"condition": "callback", "what": "text"},

@@ -157,6 +157,7 @@ KINDS: Final[Mapping[str, Kind]] = {
             Message(MessageType.HEARTBEAT, to=999, from_=2, term=1),
         ),
     ),
+    "anything": Kind(None, ()),
     "callback": Kind(print, (None, 7, "start", [])),
     "stop": Kind(None, (7, "stop", [])),
     "caller": Kind(None, (7, "shop", ("shop", True))),

@@ -25,6 +25,7 @@ from raftify import (
 )
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
+from raftify.extensions import ServiceCalls
 from raftify.raft.api.wait import Wait
 from raftify.raft.config import TlsConfig
 from raftify.raft.storage import ArchiveReader, LogReader
@@ -84,7 +85,13 @@ async def check_table(owner: Any, table: bad_calls.Table) -> list[str]:
 
 @pytest.mark.parametrize(
     ("kind", "table"),
-    [(Raft, RAFT), (Wait, WAIT), (RaftServiceClient, CLIENT), (LogReader, LOG_READER)],
+    [
+        (Raft, RAFT),
+        (ServiceCalls, bad_calls.EXTENSION),
+        (Wait, WAIT),
+        (RaftServiceClient, CLIENT),
+        (LogReader, LOG_READER),
+    ],
 )
 def test_the_table_lists_all_calls_and_arguments(kind: type, table: bad_calls.Table) -> None:
     calls = public_calls(kind)
@@ -101,6 +108,7 @@ async def test_methods_of_raft(which: int) -> None:
         raft = nodes[which]
         members = raft.get_peers()
         assert "\n".join(await check_table(raft, RAFT)) == ""
+        assert "\n".join(await check_table(raft.extension, bad_calls.EXTENSION)) == ""
         assert "\n".join(await check_table(raft.wait(0.2), WAIT)) == ""
         assert await raft.propose(b"later", timeout=30) == b"later:1"
         await raft.read_index()

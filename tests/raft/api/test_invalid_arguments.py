@@ -39,7 +39,7 @@ from tests.support.ports import free_address
         ({"max_pending_requests": True}, "max_pending_requests"),
         ({"max_pending_requests": 0.5}, "max_pending_requests"),
         ({"cluster_id": ""}, "cluster_id"),
-        ({"initial_peers": {1: "a:1"}}, "initial_peers"),
+        ({"initial_peers": ["a:1"]}, "initial_peers"),
         ({"raft_config": {"election_tick": 3}}, "raft_config"),
         ({"max_grpc_message_bytes": 1 << 20}, "max_grpc_message_bytes"),
     ],

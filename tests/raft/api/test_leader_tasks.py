@@ -25,7 +25,7 @@ from raftify.testing.simulation.loop import SimulatedLoop
 async def test_wait_for_leader_returns_a_leader_that_is_lost_immediately() -> None:
     """The result was read when the waiting task ran again, and could be 0."""
     state = NodeState(StoreIdentity("c", 1, "own"), "n1:1", Membership())
-    raft = Raft(cast("RaftNode", SimpleNamespace(state=state, config=Config())))
+    raft = Raft._of(cast("RaftNode", SimpleNamespace(state=state, config=Config())))
     waiting = asyncio.create_task(raft.wait_for_leader(timeout=5))
     await asyncio.sleep(0)
     state.leader_id = 3

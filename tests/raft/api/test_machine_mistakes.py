@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import BinaryIO
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -47,14 +48,17 @@ class Decorated(Counter):
         self.count = int(data)
 
 
-class AsyncReader(StreamingStateMachine):
+class AsyncWriter(StreamingStateMachine):
     def apply(self, data: bytes) -> bytes:
         return b""
 
-    def write_snapshot(self, file: BinaryWriter) -> None:
-        file.write(b"state")
+    def write_snapshot(self, file: BinaryWriter) -> Callable[[], object]:
+        async def write() -> None:
+            file.write(b"state")
 
-    async def read_snapshot(self, file: BinaryIO) -> None:  # type: ignore[override]
+        return write
+
+    def read_snapshot(self, file: BinaryIO) -> None:
         file.read()
 
 
@@ -78,20 +82,28 @@ async def test_a_used_state_machine_does_not_apply_the_log_again(tmp_path: Path)
         assert await raft.propose(b"") == b"2"
     for file in (tmp_path / "snapshots").glob("*.stop"):  # as after a failure of the node
         file.unlink()
-    with pytest.raises(ConfigError, match="new instance"):
-        async with node(machine, tmp_path) as raft:
-            await raft.ready()
-    async with node(Counter(), tmp_path) as raft:
+    async with node(machine, tmp_path) as raft:
         assert await raft.propose(b"") == b"3"
 
 
-@pytest.mark.parametrize("kind", [Decorated, AsyncReader])
-async def test_a_restore_that_does_not_run_fails_the_start(
-    tmp_path: Path, kind: type[AbstractStateMachine]
-) -> None:
-    async with node(kind(), tmp_path) as raft:
+@pytest.mark.parametrize("name", ["write_snapshot", "read_snapshot", "applied_index", "entry_type"])
+def test_a_member_of_the_wrong_kind_is_refused_at_once(name: str) -> None:
+    machine = AsyncWriter()
+    setattr(machine, name, AsyncMock())
+    with pytest.raises(ConfigError, match=name):
+        Raft.open(machine, address="127.0.0.1:1", cluster="127.0.0.1:1", data_dir="unused")
+
+
+async def test_a_snapshot_that_is_not_written_fails_the_first_start(tmp_path: Path) -> None:
+    with pytest.raises(StateMachineError, match="returned a coroutine"):
+        async with node(AsyncWriter(), tmp_path) as raft:
+            await raft.ready()
+
+
+async def test_a_restore_that_does_not_run_fails_the_start(tmp_path: Path) -> None:
+    async with node(Decorated(), tmp_path) as raft:
         await raft.propose(b"")
         await raft.make_snapshot()
     with pytest.raises(StateMachineError, match="returned a coroutine"):
-        async with node(kind(), tmp_path) as raft:
+        async with node(Decorated(), tmp_path) as raft:
             await raft.ready()

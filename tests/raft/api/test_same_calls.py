@@ -13,7 +13,6 @@ from tests.raft.api.bad_calls import public_calls
 ONLY_ON_NODE = {
     "propose": {"term", "wait_for_apply"},  # they refer to the local node
     "request_id": {"peer_addr", "secret", "insecure", "config"},  # see `create_client`
-    "request": {"caller"},  # only a member can act for a client
     "inspect": {"decoder"},  # a client receives no log entries
 }
 ONLY_ON_CLIENT = {
@@ -38,5 +37,5 @@ def test_a_call_of_both_classes_has_one_signature(name: str) -> None:
 
 def test_the_other_calls_of_the_client_are_no_renamed_calls_of_a_node() -> None:
     own = {"addresses", "close", "get_cluster_view", "read_state", "set_peers"}
-    own |= {"check_streams", "lacks_isolation", "require_program", "stream"}
+    own |= {"check_streams", "lacks_isolation", "request", "require_program", "stream"}
     assert public_calls(RaftServiceClient).keys() - dir(Raft) == own

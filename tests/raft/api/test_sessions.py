@@ -123,7 +123,7 @@ async def test_entry_time_follows_a_large_step_back_but_no_unset_clock(
 @simulated(3)
 async def test_a_majority_overrules_a_wrong_clock_in_entry_time(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
-    await cluster.until(lambda: leader.raft.majority_clock() is not None)
+    await cluster.until(lambda: leader.raft.extension.majority_clock() is not None)
     for error in (3e8, -3600):
         assert await entry_time_error(cluster, leader, error) == pytest.approx(0, abs=1)
 

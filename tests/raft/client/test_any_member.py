@@ -73,7 +73,7 @@ async def test_generated_stubs_work_with_every_member(tmp_path: Path) -> None:
             async with grpc.aio.insecure_channel(node.address) as channel:
                 stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]  # generated
                 name = b"unary-%d" % node.id
-                answer = await stub.Propose(pb.ProposeRequest(data=name), timeout=20)
+                answer = await stub.Propose(pb.ProposeArgs(msg=name), timeout=20)
                 assert answer.result == name + b":1"
                 entries = [b"%d-%d" % (node.id, i) for i in range(500)]
                 results = {

@@ -203,6 +203,9 @@ async def test_a_failed_read_state_does_not_stop_the_node(tmp_path: Path) -> Non
         def encode(self) -> bytes:
             raise OSError("no words")
 
+        async def snapshot(self) -> bytes:
+            return super().encode()
+
     async with LocalCluster(tmp_path, make_machine=TallyWithoutEncode) as cluster:
         first_node = await cluster.bootstrap()
         async with create_client(first_node.address) as client:

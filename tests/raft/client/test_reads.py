@@ -8,8 +8,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raftify import Service
 from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed
+from raftify.extensions import Service
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.client.spread_reads import MIN_PATIENCE, PERIOD, SpreadReads
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
@@ -109,7 +109,7 @@ async def test_a_slow_query_keeps_neither_the_results_nor_the_places_of_its_batc
     cluster: SimulatedCluster,
 ) -> None:
     node = await cluster.leader()
-    node.raft.serve(Service(start_query=start_query))
+    node.raft.extension.serve(Service(start_query=start_query))
 
     def start(*queries: bytes) -> list[asyncio.Future[bytes]]:
         return [asyncio.ensure_future(node.runtime.api.query(q, timeout=5)) for q in queries]

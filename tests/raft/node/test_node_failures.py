@@ -66,7 +66,9 @@ async def test_an_exception_in_snapshot_does_not_stop_the_node(tmp_path: Path) -
 
     class NoSnapshot(Tally):
         async def snapshot(self) -> bytes:
-            raise ValueError("no snapshot")
+            if self.counts:
+                raise ValueError("no snapshot")
+            return self.encode()
 
     async with LocalCluster(tmp_path, NoSnapshot, snapshot_entries=5) as cluster:
         node = await cluster.bootstrap()

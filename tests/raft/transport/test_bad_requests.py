@@ -81,7 +81,7 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
     "Propose": {
         "empty": (b"", "OK"),
         "too large": (
-            pb.ProposeRequest(data=b"x" * (MOST_PROPOSAL + 1)).SerializeToString(),
+            pb.ProposeArgs(msg=b"x" * (MOST_PROPOSAL + 1)).SerializeToString(),
             "ProposalTooLarge",
         ),
     },

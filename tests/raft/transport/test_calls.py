@@ -228,7 +228,7 @@ class TestArguments:
         assert one.node.calls == [("send_message", m)]
 
     async def test_the_unary_propose(self, one: Running) -> None:
-        request = pb.ProposeRequest(data=b"x", timeout_ms=700).SerializeToString()
+        request = pb.ProposeArgs(msg=b"x", timeout_ms=700).SerializeToString()
         answer = pb.ProposeResponse.FromString(await _raw_call(one, "Propose", request))
         assert answer.result == b"re:x"
         assert one.node.timeouts == [0.7]
@@ -236,10 +236,8 @@ class TestArguments:
     async def test_the_deadline_replaces_the_default_timeout(self, machines: Machines) -> None:
         """A snapshot that took longer than the default timeout failed before the deadline."""
         one = await machines.start(1, config=Config(proposal_timeout=1.0))
-        await _raw_call(one, "Propose", pb.ProposeRequest(data=b"x").SerializeToString())
-        await _raw_call(
-            one, "Propose", pb.ProposeRequest(data=b"x").SerializeToString(), timeout=60
-        )
+        await _raw_call(one, "Propose", pb.ProposeArgs(msg=b"x").SerializeToString())
+        await _raw_call(one, "Propose", pb.ProposeArgs(msg=b"x").SerializeToString(), timeout=60)
         assert one.node.timeouts[0] == 1.0
         assert 50 < one.node.timeouts[1] < 60
 

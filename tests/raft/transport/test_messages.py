@@ -165,6 +165,19 @@ async def test_an_append_of_20_megabytes(machines: Machines) -> None:
     assert two.node.received == [big]
 
 
+async def test_a_small_max_size_per_msg_gives_small_batches(machines: Machines) -> None:
+    """On a slow link, the peer hears nothing of its leader until a batch is complete."""
+    config = Config(raft_config=RaftConfig(max_size_per_msg=32 << 10))
+    one, two = await machines.start(1, config=config), await machines.start(2)
+    one.knows(two)
+    appends = [message(2, 1, index) for index in range(20)]
+    for append in appends:
+        append.entries = [Entry(term=1, index=append.index + 1, data=bytes(30 << 10))]
+    one.transport.send(appends)
+    await two.node.until(lambda: len(two.node.received) == 20)
+    assert two.node.batches >= 7
+
+
 async def test_a_message_beyond_the_limit_is_dropped_and_reported(
     machines: Machines, caplog: pytest.LogCaptureFixture
 ) -> None:

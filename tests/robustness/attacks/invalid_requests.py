@@ -76,7 +76,7 @@ def bad_proposals(target: Target, random: Random) -> Iterator[Request]:
     """Yield a proposal that exceeds the maximum size."""
     yield (
         "Propose",
-        pb.ProposeRequest(data=bytes(Config().max_proposal_bytes + 1), timeout_ms=_TIMEOUT_MS),
+        pb.ProposeArgs(msg=bytes(Config().max_proposal_bytes + 1), timeout_ms=_TIMEOUT_MS),
     )
 
 
@@ -92,7 +92,7 @@ async def impossible_requests(target: Target, random: Random) -> None:
 
 def good_requests(target: Target) -> Iterator[Request]:
     """Yield requests that the node would accept if they were addressed to it."""
-    yield "Propose", pb.ProposeRequest(data=FOR_ANOTHER_CLUSTER, timeout_ms=_TIMEOUT_MS)
+    yield "Propose", pb.ProposeArgs(msg=FOR_ANOTHER_CLUSTER, timeout_ms=_TIMEOUT_MS)
     yield "ChangeConfig", change((REMOVE, target.other_members()[0]))
     yield "BlockMachines", pb.BlockMachinesRequest(machines=pb.MachineNames(names=["a"]))
     yield "LeaveJoint", pb.Empty()

@@ -393,7 +393,7 @@ async def test_an_undecodable_proposal_fails_only_its_request(cluster: Cluster) 
     for target in await cluster.targets():
         async with cluster.outsider("user2", "client").connect(target) as connection:
             for data in (b"", b"\xff\xfe", b"a-b"):
-                assert await connection.call("Propose", pb.ProposeRequest(data=data)) is RejectEntry
+                assert await connection.call("Propose", pb.ProposeArgs(msg=data)) is RejectEntry
 
 
 @pytest.mark.release

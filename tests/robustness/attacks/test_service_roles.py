@@ -12,8 +12,9 @@ from typing import Any
 
 import pytest
 
-from raftify import Caller, Config, Node, Raft, Session, State, TlsConfig, command
+from raftify import Config, Node, Raft, Session, State, TlsConfig, command
 from raftify.errors import PermissionDenied, SessionExpired
+from raftify.extensions import Caller
 from raftify.objects.state.definition import definition_of
 from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX, with_owner
 from raftify.raft.transport import RemoteNode, connect
@@ -59,7 +60,7 @@ async def test_a_service_receives_the_verified_caller(tmp_path: Path) -> None:
         # One of the two members forwards the requests.
         for name, address in addresses.items():
             callers.clear()
-            await rafts[name].request(b"x")
+            await rafts[name].extension.request(b"x")
             for settings in (client, admin):
                 await remote(address, settings).request(b"x", timeout=20, caller=forged)
             with pytest.raises(PermissionDenied):
@@ -108,7 +109,7 @@ async def test_a_session_belongs_to_the_name_in_the_certificate(tmp_path: Path, 
         """One of the two members forwards."""
 
         async def unary(node: Any, data: bytes) -> bytes:
-            response = await node._call(PROPOSE, pb.ProposeRequest(data=data), timeout=20)
+            response = await node._call(PROPOSE, pb.ProposeArgs(msg=data), timeout=20)
             return bytes(response.result)
 
         nodes = [connect(address, settings) for address in addresses.values()]
@@ -133,7 +134,7 @@ async def test_a_session_belongs_to_the_name_in_the_certificate(tmp_path: Path, 
 
         # The session of a node stays valid whether the node leads or not.
         raft = rafts[0]
-        own = Session(raft.request, 20) if kind == "objects" else raft.session()
+        own = Session(raft.extension.request, 20) if kind == "objects" else raft.session()
         await own.propose(call)
         session = own._id
         for member in rafts:
@@ -141,6 +142,6 @@ async def test_a_session_belongs_to_the_name_in_the_certificate(tmp_path: Path, 
             await own.propose(call)
         assert own._id == session
         with pytest.raises(SessionExpired):
-            await (rafts[1].request if kind == "objects" else rafts[1].propose)(
+            await (rafts[1].extension.request if kind == "objects" else rafts[1].propose)(
                 REQUEST.pack(SESSION_PREFIX, session, 2, 0) + call
             )

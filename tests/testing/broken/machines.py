@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import BinaryIO, Self
 
 from raftify.errors import RejectEntry
@@ -62,6 +62,15 @@ class StreamedWords(Words, StreamingStateMachine):
         while part := file.read(1000):
             data += part
         self.words, self.count = json.loads(data)
+
+
+class WritesTooLate(StreamedWords):
+    """The function that writes its snapshot reads the live state."""
+
+    caught_by = "test_later_entries_do_not_change_a_snapshot"
+
+    def write_snapshot(self, file: BinaryWriter) -> Callable[[], int]:  # type: ignore[override]
+        return lambda: file.write(self.encode())
 
 
 class CountsForAll(Words):
@@ -219,7 +228,7 @@ CORRECT: list[type[Words]] = [Words, AwaitedWords, StreamedWords, RejectsRepetit
 BROKEN: list[type[Words]] = [
     CountsForAll, KeepsWordsInASet, AnswersInText, NeverChanges, ForgetsItsCount, HidesAState,
     ClearsAtASnapshot, SharesItsSnapshot, AddsWhatItRestores, DecodesHalf, CountsQuestions,
-    ReadsOnce, CountsRejections,
+    ReadsOnce, CountsRejections, WritesTooLate,
 ]  # fmt: skip
 
 

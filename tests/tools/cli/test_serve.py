@@ -13,7 +13,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftify import Client, State, command
+from raftify import Client, State, command, create_client
 from raftify.cli.format import import_callable
 from raftify.cli.main import main
 from raftify.errors import (
@@ -25,6 +25,7 @@ from raftify.errors import (
 )
 from raftify.raft.storage import LogReader
 from tests.support.cli_process import CliProcess
+from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
 from tests.support.states import Bank
@@ -76,6 +77,31 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
     with LogReader.open(data) as log:
         assert log.identity is not None
         assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")
+
+
+class WithPath(Tally):
+    def __init__(self, path: Path) -> None:
+        super().__init__()
+
+
+async def test_a_state_machine(tmp_path: Path, cli: CliProcess) -> None:
+    address = free_address()
+    serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}")
+    tally = "tests.support.machines:Tally"
+    for expected in (b"a:1", b"a:2"):
+        async with program("-m", "raftify.cli.main", *serve, tally) as server:
+            await read_until(server, f"serves {tally} at ")
+            async with create_client(address) as client:
+                assert await client.propose(b"a") == expected
+            server.terminate()
+            assert await server.wait() == 0
+    for arguments, message in [
+        ([f"{__name__}:WithPath"], "'path'"),
+        (["raftify:AbstractStateMachine"], "abstract"),
+        ([tally, "--pause-jobs"], "--pause-jobs"),
+    ]:
+        code, _, error = await cli.run(*serve, *arguments)
+        assert (code, message in error) == (2, True), error
 
 
 @pytest.mark.slow

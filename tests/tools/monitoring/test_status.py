@@ -107,6 +107,11 @@ def test_a_lag_with_a_known_cause_has_no_line_of_its_own(kind: str) -> None:
     assert texts(observe(changed)) == ["n:2 (node 2): stuck"]
 
 
+def test_the_network_is_blamed_only_for_entries_that_have_not_arrived() -> None:
+    assert "network" in texts(observe(report(2, applied=3, committed=3)))[0]
+    assert "network" not in texts(observe(report(2, applied=3)))[0]
+
+
 LINK = degraded("link", 1, other_id=3)
 
 

@@ -117,6 +117,8 @@ class Applier:
         self._busy_until = INVALID_INDEX
         #: The last entry that is applied, or that a restored snapshot covers.
         self.applied = INVALID_INDEX
+        #: Is awaited instead of a restore for a snapshot without a state, before any entry.
+        self.save_first_state: Callable[[Snapshot], Awaitable[None]] | None = None
 
     def enqueue(self, entries: list[Entry]) -> None:
         """Offer committed entries that are in memory, to avoid reading them from the log.
@@ -375,6 +377,8 @@ class Applier:
                 await self._runner.restore(index, file)
             if is_received:
                 self._condition.replace_by_leader_snapshot()
+        elif self.save_first_state is not None:
+            await self.save_first_state(snapshot)
         self._finish_restore(snapshot)
 
     async def _open(self, snapshot: Snapshot) -> BinaryIO:

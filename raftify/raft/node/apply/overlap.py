@@ -149,7 +149,7 @@ class OverlappedQuery:
     def _may_have_frozen(self) -> bool:
         self.on_tick()  # after a pause, the messages can arrive before the tick
         has_paused = self._paused_seconds >= _PAUSE_SHARE * self._config.election_timeout
-        return has_paused and self._runner.state_machine.lacks_isolation
+        return has_paused and self._runner.attributes.lacks_isolation
 
     def _lost_leadership(self) -> ProposalDropped:
         return ProposalDropped(

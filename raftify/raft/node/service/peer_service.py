@@ -41,6 +41,7 @@ from raftify.errors import (
     NodeRemoved,
     NodeStopped,
     PeerRejected,
+    PermissionDenied,
     RaftifyError,
     StoreIdMismatch,
 )
@@ -234,8 +235,11 @@ class PeerServiceImpl:
     def _log_rejection(self, node_id: int, error: RaftifyError) -> None:
         """Log a rejection. It is a warning if it lasts for 30 s, or if an operator must act.
 
-        Other rejections are normal for a moment, for example while a lost disk is replaced.
+        Other rejections are normal for a moment, for example while a lost disk is replaced. A new
+        learner accepts only the leader until it has received its snapshot, however long that takes.
         """
+        is_learner = node_id in self._state.membership.conf_state.learners
+        is_expected = is_learner and type(error) is PermissionDenied and not self._state.is_leader
         now = asyncio.get_running_loop().time()
         text, since = self._logged.get(node_id, ("", now))
         if text != str(error):
@@ -244,7 +248,7 @@ class PeerServiceImpl:
             must_stop = isinstance(error, NodeRemoved | StoreIdMismatch) and not is_leaving
             needs_operator = must_stop or isinstance(error, CertificateRejected)
             level = logging.WARNING if needs_operator else logging.INFO
-        elif now - since >= _REPEAT_INTERVAL:
+        elif now - since >= _REPEAT_INTERVAL and not is_expected:
             self._logged[node_id] = (text, now)
             level = logging.WARNING
         else:

@@ -1,7 +1,7 @@
 """ServiceHost: passes requests, queries and streams to the program's `Service`, within limits.
 
-A `Service` is a set of handlers that the program registers with `Raft.serve`. They can fail or
-never answer, and clients can call them at any rate. So this class adds the deadlines and the
+A `Service` is a set of handlers that the program registers with `ServiceCalls.serve`. They can fail
+or never answer, and clients can call them at any rate. So this class adds the deadlines and the
 limits, and converts the exceptions. A program calls `serve` shortly after the start of its node. So
 in the first second, a node without a `Service` refuses requests and streams with a retryable error,
 and later with UnsupportedCommand. In that second, queries wait for `serve` if the state machine has
@@ -153,7 +153,7 @@ class ServiceHost:
         self._no_log_until: dict[tuple[str, type], float] = {}
 
     def serve(self, service: Service) -> None:
-        """See `Raft.serve`."""
+        """See `ServiceCalls.serve`."""
         if self._service is not None:
             raise ConfigError("this node has a service already: call `serve` only once")
         self._service = service
@@ -233,7 +233,7 @@ class ServiceHost:
             return ProposalDropped(f"{self._state.label} is starting, and has no service yet")
         return UnsupportedCommand(
             f"the program of {self._state.label} has no service for this call: it runs a plain "
-            "state machine. Check the addresses, or call `Raft.serve` there"
+            "state machine. Check the addresses, or call `ServiceCalls.serve` there"
         )
 
     def _failure(self, method: str, kind: type[RaftifyError], error: Exception) -> RaftifyError:

@@ -189,7 +189,7 @@ class NodeContext:
     new_stream_id: Callable[[], str]
 
     def majority_clock(self) -> tuple[float, float] | None:
-        """See `Raft.majority_clock`."""
+        """See `ServiceCalls.majority_clock`."""
         if len(self.state.membership.conf_state.voters) < 3:
             return -math.inf, math.inf
         if (bounds := self.activity.clock_bounds) is None:

@@ -82,8 +82,6 @@ class RaftLoopQueue:
         self.urgent_proposals: list[Proposal] = []
         #: The `on_commit` of `Leadership.append`, by the future of its proposal.
         self.commit_callbacks: dict[asyncio.Future[bytes], Callable[[], bool]] = {}
-        #: This node has created an urgent session, or has received an urgent proposal.
-        self.expects_urgent = False
         self.tick_due = False
         #: The number of the last Ready that is durable.
         self.persisted_number = 0
@@ -161,7 +159,6 @@ class RaftLoopQueue:
         proposals = self.proposals
         if is_urgent_entry(data):
             proposals = self.urgent_proposals
-            self.expects_urgent = True
         if len(data) > self._max_bytes:
             future.set_exception(
                 ProposalTooLarge(

@@ -23,6 +23,10 @@ The kept entries spare a slow follower a snapshot. `Config.snapshot_keep_bytes` 
 (`AppliedSizes`), and they are deleted when space is short. If the archive is enabled, `Archiver`
 copies entries to it before they are deleted; entries that it cannot copy stay.
 
+The first log of a cluster begins with a snapshot that has only the members. Before its first entry,
+each node with that log adds its own state (`save_first_state`). Each later start then restores a
+snapshot, so a state on a disk receives no entry twice.
+
 The class also compacts on request (`purge`), and creates the file for a snapshot that the leader
 sends. It neither sends nor restores snapshots: the transport and `Applier` do that.
 
@@ -33,7 +37,8 @@ Invariants:
   reason since the snapshot began.
 - The log is never compacted beyond the latest snapshot.
 - A failed snapshot does not stop the node, because the log still has all entries. The next
-  automatic attempt follows after 10 s. A corrupted log does stop the node.
+  automatic attempt follows after 10 s. A corrupted log does stop the node, and so does a failure to
+  save the first state.
 """
 
 from __future__ import annotations
@@ -380,25 +385,13 @@ class SnapshotManager:
             return latest
         start = asyncio.get_running_loop().time()
         memberships: list[Membership] = []
-        sinks: list[SnapshotSink] = []
-        try:
-            # Creating the file may block. The thread stores the sink in the list, so that the file
-            # is removed even if this task is cancelled meanwhile.
-            await self._writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
-            sink = sinks[0]
-            metadata = await self._runner.snapshot(lambda: self._get_metadata(memberships), sink)
-            if metadata is None:
-                return None
-            # At least 1, because 0 means that the pause is not known.
-            pause_ms = max(int((self._runner.snapshot_pause or 0) * 1000), 1)
-            descriptor = SnapshotDescriptor(
-                *await self._writer.run(sink.finish), memberships[0], pause_ms
-            )
-            snapshot = Snapshot(descriptor.encode(), metadata)
-        finally:
-            # Delete the file unless it was finished. The call is shielded, because the thread would
-            # skip a call that is cancelled before it has begun.
-            await asyncio.shield(self._writer.run(abort_all, sinks))
+        written = await self._write(lambda: self._get_metadata(memberships))
+        if written is None:
+            return None
+        metadata, file = written
+        # At least 1, because 0 means that the pause is not known.
+        pause_ms = max(int((self._runner.snapshot_pause or 0) * 1000), 1)
+        snapshot = Snapshot(SnapshotDescriptor(*file, memberships[0], pause_ms).encode(), metadata)
         # A start reads no entry up to the snapshot, so the stored membership must already contain
         # the changes in those entries. The write of that membership can still be queued behind a
         # slow write to the log, and `_save` would then overtake it.
@@ -409,6 +402,38 @@ class SnapshotManager:
         if saved is not None and self._latencies.is_on:
             self._latencies.snapshot.observe_since(start)
         return saved
+
+    async def save_first_state(self, first: Snapshot) -> None:
+        """Add this node's own state to the first snapshot, which has only the members.
+
+        The applier waits for this call, so each later start can undo the entries with `restore`.
+        An exception stops the node.
+        """
+        written = await self._write(lambda: first.metadata)
+        if written is None:
+            raise InvariantViolation("the first state cannot be saved")
+        # These times say nothing about a state that has grown.
+        self._runner.snapshot_pause = self._runner.snapshot_seconds = None
+        metadata, file = written
+        membership = SnapshotDescriptor.decode(first.data).membership
+        snapshot = Snapshot(SnapshotDescriptor(*file, membership).encode(), metadata)
+        await self._save(snapshot, first, membership.index)
+
+    async def _write(
+        self, get_metadata: Callable[[], SnapshotMetadata | None]
+    ) -> tuple[SnapshotMetadata, tuple[str, int, int]] | None:
+        """Write the state to a new file. Return the metadata and the result of `finish`."""
+        sinks: list[SnapshotSink] = []
+        try:
+            # Creating the file may block. The thread stores the sink in the list, so that the file
+            # is removed even if this task is cancelled meanwhile.
+            await self._writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
+            metadata = await self._runner.snapshot(get_metadata, sinks[0])
+            return None if metadata is None else (metadata, await self._writer.run(sinks[0].finish))
+        finally:
+            # Delete the file unless it was finished. The call is shielded, because the thread would
+            # skip a call that is cancelled before it has begun.
+            await asyncio.shield(self._writer.run(abort_all, sinks))
 
     def _get_metadata(self, memberships: list[Membership]) -> SnapshotMetadata | None:
         """Return the metadata of the applied state, and add its membership to `memberships`."""

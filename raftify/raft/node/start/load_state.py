@@ -13,8 +13,6 @@ does not fail the start: the node repairs its state when it runs.
 
 from __future__ import annotations
 
-from raftify.core.types import Snapshot
-from raftify.errors import ConfigError
 from raftify.raft.node.apply.applier import Applier
 from raftify.raft.node.apply.persistence import PersistentState
 from raftify.raft.node.apply.runner import StateMachineRunner
@@ -22,7 +20,6 @@ from raftify.raft.node.apply.state_comparison import StateComparison
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.snapshots.manager import SnapshotManager
 from raftify.raft.node.snapshots.stop_snapshot import StopSnapshot
-from raftify.raft.wire.records import SnapshotDescriptor
 
 
 async def load_state(
@@ -48,24 +45,17 @@ async def load_state(
     A node without any snapshot has no log yet. Its state stays empty.
 
     Raises:
-        ConfigError: an earlier node has used the state machine, and no snapshot replaces its state.
         StateMachineError: the state machine cannot load the state, or its data belongs to another
             log. The subclass StateDiverged means that the state has another digest.
         StorageError: the log or the latest snapshot cannot be read.
     """
     latest = context.storage.latest_snapshot()
-    was_used = runner.state_machine.entry_index > 0
     await runner.read_applied_index(context.storage.last_index())
     if checkpoint := await persistent.open():
         snapshots.on_resumed(checkpoint.applied, checkpoint.log_bytes)
     else:
         # For a state machine with own files, this call only deletes an old stop snapshot.
         is_restored = await stop_snapshot.restore()
-        if was_used and not (is_restored or runner.has_own_files or _has_state(latest)):
-            raise ConfigError(
-                "the state machine has the state of an earlier node, so this node would apply "
-                "entries twice: pass a new instance at each start"
-            )
         if not is_restored and not latest.is_empty():
             if runner.stored_index >= latest.metadata.index:
                 await applier.skip_initial_snapshot(latest)
@@ -74,8 +64,3 @@ async def load_state(
         # The core delivers all entries after the latest snapshot again, also if the state has them.
         context.state.conf_applied_index = latest.metadata.index
     await comparison.check_replay()
-
-
-def _has_state(snapshot: Snapshot) -> bool:
-    """Return False for a missing snapshot, and for the first one, which has only the members."""
-    return not snapshot.is_empty() and bool(SnapshotDescriptor.decode(snapshot.data).file_id)

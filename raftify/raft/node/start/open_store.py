@@ -48,7 +48,7 @@ from raftify.errors import (
     StorageLocked,
 )
 from raftify.raft.config import Config
-from raftify.raft.config.config import has_default_path
+from raftify.raft.config.config import has_default_path, initial_peers_of
 from raftify.raft.node.shared.state import NodeState
 from raftify.raft.node.snapshots.manager import open_archive
 from raftify.raft.node.start.discovery import ClusterSettings
@@ -178,7 +178,7 @@ def _has_no_log_and_no_vote(storage: StableStorage) -> bool:
 
 def bootstrap_settings(node_id: int, config: Config) -> ClusterSettings:
     """Return how a node of `Raft.bootstrap` finds its cluster: only with `initial_peers`."""
-    peers = config.initial_peers
+    peers = initial_peers_of(config)
     if peers is None or isinstance(node_id, ReservedId):
         return ClusterSettings()
     addresses = tuple(peer.address for peer in peers.values())
@@ -321,7 +321,7 @@ def _initial_membership(
     """Return the first membership of a new storage. It is empty if the node waits for others."""
     if node_id == INVALID_ID or isinstance(node_id, ReservedId):
         return Membership()
-    peers = config.initial_peers
+    peers = initial_peers_of(config)
     if peers is not None:
         check_initial_member(node_id, address, peers, "Config.initial_peers")
         if len(peers) > 1:
@@ -340,6 +340,6 @@ def can_campaign_at_start(state: NodeState, storage: StableStorage, config: Conf
     if state.membership.conf_state.voters == (node_id,):
         return True
     is_new = storage.last_index() == storage.latest_snapshot().metadata.index
-    peers = config.initial_peers
+    peers = initial_peers_of(config)
     own = peers.get(node_id) if peers is not None else None
     return is_new and own is not None and own.initial_role is InitialRole.LEADER

@@ -20,7 +20,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from raftify.errors.arguments import short_repr
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.raft.state_machine import AbstractStateMachine, service_attributes
 from raftify.raft.wire.problem import KINDS_OF_STATE_MACHINES, Problem, ProblemKind
 from raftify.raft.wire.report import MAX_REPORT_ITEMS
 
@@ -82,7 +82,7 @@ def _read_counts(machine: AbstractStateMachine) -> tuple[dict[str, int], list[Pr
     counts: dict[str, int] = {}
     mistake = ""
     try:
-        value: object = machine.reported_counts
+        value: object = service_attributes(machine).reported_counts
         if not isinstance(value, Mapping):
             mistake = f"is {short_repr(value)}: assign a dict"
         elif len(value) > MAX_REPORT_ITEMS:

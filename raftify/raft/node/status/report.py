@@ -35,7 +35,7 @@ from raftify.raft.node.status.machine_reports import counts_of
 from raftify.raft.node.status.problems import HealthMonitor
 from raftify.raft.peers import Membership, fingerprint, label_of
 from raftify.raft.sessions import without_header
-from raftify.raft.state_machine import AbstractLogEntry, AbstractStateMachine
+from raftify.raft.state_machine import AbstractLogEntry, AbstractStateMachine, service_attributes
 from raftify.raft.storage.interface import StableStorage
 from raftify.raft.wire.records import SnapshotDescriptor
 from raftify.raft.wire.report import (
@@ -116,7 +116,10 @@ def node_report(
 
 def _program(machine: AbstractStateMachine) -> dict[str, Any]:
     """Return the fields of the report that the state machine sets."""
-    return {"counts": counts_of(machine), "lacks_isolation": bool(machine.lacks_isolation)}
+    return {
+        "counts": counts_of(machine),
+        "lacks_isolation": bool(service_attributes(machine).lacks_isolation),
+    }
 
 
 def _comparison(context: NodeContext, health: HealthMonitor) -> dict[str, Any]:

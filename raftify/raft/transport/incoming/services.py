@@ -252,7 +252,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         self._draining: set[str] = set()
 
     def check_writer(self, call: GrpcCall) -> Caller:
-        """Return the caller, for `Raft.request`. Raise PermissionDenied unless it may propose."""
+        """Return the caller of a request. Raise PermissionDenied unless it may propose."""
         verified = self._servicer.check_writer(call)
         call.is_write = True
         call.is_of_machine = bool(verified.machine_name)

@@ -149,6 +149,7 @@ class SendQueue:
 #: size would lower the rate to a distant member. With a larger size, the encoding of a batch would
 #: block the event loop for longer.
 _BATCH_BYTES: Final = 2 << 20
+_MIN_BATCH_BYTES: Final = 64 << 10
 #: The pause after a stream that this node has ended on purpose.
 _NO_DELAY: Final = (0.0, 0.0)
 
@@ -336,7 +337,9 @@ class PeerStream:
         """Write batches until the call ends, the handshake is outdated, or `close` is complete."""
         queue = self._queue
         message_bytes = max_payload_bytes(self._max_bytes)
-        batch_bytes = min(_BATCH_BYTES, message_bytes)
+        # The peer hears nothing until a batch is complete. So a slow link needs smaller ones.
+        wanted = max(2 * self._config.raft_config.max_size_per_msg, _MIN_BATCH_BYTES)
+        batch_bytes = min(wanted, _BATCH_BYTES, message_bytes)
         while True:
             if (pacer.is_paused or not queue) and not self._closing and not call.done():
                 # The event can be set although no message waits: the end of an earlier call sets

@@ -1,6 +1,6 @@
 """The client side of a bidirectional stream to a further gRPC service of a node.
 
-A program can add gRPC methods to the port of its node (`Raft.services`). The watches of the
+A program can add gRPC methods to the port of its node (`ServiceCalls.services`). The watches of the
 coordination service use such a method. `run_stream` connects with the TLS settings and the cluster
 identity of an ordinary client, and exchanges messages as bytes. It sends the messages of a queue,
 and passes each response to a callback.

@@ -144,7 +144,7 @@ def check_request(
     that a client cannot use the session of another client.
     """
     if rpc is PROPOSE and (owner := owner_for(caller)) is not None:
-        request.data = with_owner(request.data, owner)
+        request.msg = with_owner(request.msg, owner)
     elif rpc is CHANGE_CONFIG and caller.role is CallerRole.NON_MEMBER:
         if request.force:
             raise PermissionDenied("a machine that is not a member cannot use force=True")

@@ -192,8 +192,8 @@ def _rpc(
 
 
 @_rpc("Propose", "proposal_timeout", _WRITE, has_payload=True, for_leader=True)
-async def PROPOSE(node: NodeApi, request: pb.ProposeRequest, timeout: float) -> pb.ProposeResponse:
-    result = await node.propose(request.data, timeout=timeout)
+async def PROPOSE(node: NodeApi, request: pb.ProposeArgs, timeout: float) -> pb.ProposeResponse:
+    result = await node.propose(request.msg, timeout=timeout)
     return pb.ProposeResponse(result=result, applied_index=node.applied_index)
 
 

@@ -109,7 +109,7 @@ class SimulatedRemote(GrpcRemoteNode):
             self._on_closed(self)
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
-        request = pb.ProposeRequest(data=data, timeout_ms=min(int(timeout * 1000) + 1, 0xFFFFFFFF))
+        request = pb.ProposeArgs(msg=data, timeout_ms=min(int(timeout * 1000) + 1, 0xFFFFFFFF))
         return self._submit("Propose", request, timeout)
 
     def request(
@@ -118,11 +118,12 @@ class SimulatedRemote(GrpcRemoteNode):
         return self._submit(_REQUEST, pb.ProposeItem(data=data, **request_fields(caller)), timeout)
 
     def _submit(
-        self, name: str, request: pb.ProposeRequest | pb.ProposeItem, timeout: float
+        self, name: str, request: pb.ProposeArgs | pb.ProposeItem, timeout: float
     ) -> asyncio.Future[bytes]:
         loop = asyncio.get_running_loop()
         result: asyncio.Future[bytes] = loop.create_future()
-        what = f"{name} {describe_result(request.data)}"
+        data = request.msg if isinstance(request, pb.ProposeArgs) else request.data
+        what = f"{name} {describe_result(data)}"
         response = self._request(name, request.SerializeToString(), timeout, what)
         timer = loop.call_later(timeout, self._expire, response)
 
@@ -228,11 +229,12 @@ class CallServer:
             rpc = RPCS["Propose" if name == _REQUEST else name]
             caller = authorize(self._service, rpc, metadata, VerifiedCaller())
             request: Any = codec.parse(pb.ProposeItem if name == _REQUEST else rpc.request, data)
-            check_request(self._service, rpc, request, caller)
+            if name != _REQUEST:
+                check_request(self._service, rpc, request, caller)
             leader = self._service.leader if wants_forwarding(metadata) else None
             node = leader or self._service.api
             if name == "Propose":
-                self._reply_later(node.propose(request.data, timeout=timeout), reply)
+                self._reply_later(node.propose(request.msg, timeout=timeout), reply)
                 return
             if name == _REQUEST:
                 client = caller_of(request, caller.for_service(), is_member=bool(caller.node_id))

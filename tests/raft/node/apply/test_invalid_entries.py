@@ -98,7 +98,7 @@ async def test_a_long_reason_reaches_grpc_clients(tmp_path: Path) -> None:
             with pytest.raises(RejectEntry, match=r"^\N{PEAR}{249}[.]{3}$"):
                 await client.propose(data)
         async with grpc.aio.insecure_channel(node.address) as channel:
-            request = pb.ProposeRequest(data=data).SerializeToString()
+            request = pb.ProposeArgs(msg=data).SerializeToString()
             call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(
                 "/raftify.RaftService/Propose"
             )

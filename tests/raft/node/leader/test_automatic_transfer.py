@@ -213,6 +213,29 @@ async def test_a_hanging_leader_transfers_although_a_voter_is_slow(
     assert 5 < load.gap < 10.5
 
 
+class Hanging(Tally):
+    hangs = False
+
+    async def apply(self, data: bytes) -> bytes:
+        if self.hangs:
+            await asyncio.sleep(60)
+        return await super().apply(data)
+
+
+@simulated(machine=Hanging, raft_config=FEW_HEARTBEATS)
+async def test_a_leader_whose_apply_hangs_transfers_although_a_voter_is_down(
+    cluster: SimulatedCluster[Hanging],
+) -> None:
+    stuck, healthy, down = cluster.running()
+    await cluster.converge()
+    down.crash()
+    stuck.machine.hangs = True
+    with pytest.raises(DeadlineExceeded):
+        await stuck.raft.propose(b"a", timeout=1)
+    await cluster.until(healthy.raft.is_leader, 20)
+    assert await healthy.raft.propose(b"b") == b"b:1"
+
+
 @pytest.mark.parametrize(("sites", "suspects"), [("aabbc", []), ("aaabb", [4, 5])])
 @simulated(5, raft_config=FEW_HEARTBEATS)
 async def test_distant_voters_do_not_keep_a_slow_leader(

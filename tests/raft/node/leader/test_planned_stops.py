@@ -25,6 +25,11 @@ def others(cluster: SimulatedCluster, leader: SimulatedNode) -> list[SimulatedNo
     return [node for node in cluster.running() if node is not leader]
 
 
+def isolate_successor(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
+    """Let the next transfer wait. A crash would not do: the leader sees a closed connection."""
+    cluster.network.isolate(cluster.nodes[leader.runtime.transfer.choose()].name)
+
+
 async def next_leader(cluster: SimulatedCluster, nodes: list[SimulatedNode], old: int) -> int:
     """Wait until all `nodes` follow the same leader, which is not `old`. Return its id."""
 
@@ -150,7 +155,7 @@ async def test_shutdown_does_not_wait_long_for_a_failed_transfer(cluster: Simula
 async def test_quit_without_handover_aborts_a_pending_transfer(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
     leader = await cluster.leader()
-    min(others(cluster, leader), key=lambda node: node.id).crash()
+    isolate_successor(cluster, leader)
     began = cluster.now
     slow = asyncio.create_task(leader.stop())
     await asyncio.sleep(0.05)
@@ -165,7 +170,7 @@ async def test_quit_without_handover_aborts_a_pending_transfer(cluster: Simulate
 async def test_a_cancelled_quit_still_stops_the_node(cluster: SimulatedCluster) -> None:
     await cluster.wait_applied()
     leader = await cluster.leader()
-    min(others(cluster, leader), key=lambda node: node.id).crash()
+    isolate_successor(cluster, leader)
     began = cluster.now
 
     async def quit_and_be_cancelled(raft: Raft) -> None:
@@ -193,7 +198,7 @@ async def test_stopping_a_follower_does_not_affect_the_leader(cluster: Simulated
 
 async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asyncio.Task[None]:
     """Call `quit` on a follower whose `Service.stop` takes 3 s."""
-    node.raft.serve(Service(stop=lambda: asyncio.sleep(3)))
+    node.raft.extension.serve(Service(stop=lambda: asyncio.sleep(3)))
     stopping = asyncio.create_task(node.stop())
     await cluster.until(lambda: node.runtime.state.is_quitting)
     return stopping
@@ -209,9 +214,9 @@ async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
     await asyncio.sleep(SOON)  # it answers a heartbeat
     began = cluster.now
 
-    await leader.call(lambda raft: raft.leadership(term).transfer([node.id]))
+    await leader.call(lambda raft: raft.extension.leadership(term).transfer([node.id]))
     assert (cluster.now, leader.runtime.state.term) == (began, term)
-    assert node.id not in leader.raft.leadership(term).versions()
+    assert node.id not in leader.raft.extension.leadership(term).versions()
     with pytest.raises(TransferRejected, match="is stopping"):
         await leader.raft.transfer_leader(node.id)
 

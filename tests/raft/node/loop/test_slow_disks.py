@@ -72,8 +72,9 @@ async def test_a_fast_candidate_waits_for_a_slow_voter(cluster: SimulatedCluster
     await cluster.wait_applied()
     slow.disk_latency = 3.0
     slow.raft.runtime_config.elect = False
-    for entry in (b"a", b"b"):
-        await slow.raft.propose(entry)
+    # The time of a flush is random. After two short ones, the candidate would not wait long enough.
+    for _ in range(6):
+        await slow.raft.propose(b"a")
     term = leader.runtime.state.term
     leader.crash()
     assert await fast.raft.propose(b"c", timeout=20) == b"c:1"

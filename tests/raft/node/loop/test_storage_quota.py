@@ -300,7 +300,7 @@ async def test_the_leader_s_program_can_use_a_part_of_the_reserve(
     cluster: SimulatedCluster, sizes: tuple[int, ...]
 ) -> None:
     one, two, three = await start(cluster, *sizes)
-    leadership = one.raft.leadership(one.raft.metrics().term)
+    leadership = one.raft.extension.leadership(one.raft.metrics().term)
     await asyncio.sleep(0.5)  # for the reports of the followers
     with pytest.raises(QuotaExceeded):
         await leadership.append(b"x" * (leadership.available_bytes + 1))

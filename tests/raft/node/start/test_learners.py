@@ -27,6 +27,12 @@ from tests.support.lifecycle import (
 from tests.support.simulation import membership, simulated
 
 
+async def stall_after_start(machine: Machine) -> None:
+    """Stall the state machine as soon as the start has read its first state."""
+    await machine.raft.wait().until(lambda metrics: metrics.running_state is RunningState.RUNNING)
+    machine.stall(disk=False)
+
+
 async def wait_for_learner(*machines: Machine) -> None:
     for machine in machines:
         await machine.raft.wait().until(
@@ -105,7 +111,7 @@ async def test_a_node_that_cannot_restore_the_state_does_not_become_a_voter(
     assert await can_write(first)
     wrong.start()
     wrong.machine.restore = Mock(side_effect=ValueError("another program"))  # type: ignore[method-assign]
-    wrong.stall(disk=False)
+    await stall_after_start(wrong)
     await wait_for_learner(first)
     await start(right)
     wrong.unstall()
@@ -196,7 +202,7 @@ async def interrupt_replacement(machines: list[Machine]) -> tuple[Machine, Machi
     follower, machine = (other for other in machines if other is not leader)
     old_disk = machine.wipe()
     machine.start()
-    machine.stall(disk=False)  # it applies nothing, so it is not promoted
+    await stall_after_start(machine)  # it applies nothing, so it is not promoted
     await wait_for_learner(leader, follower)
     machine.wipe()
     machine.unstall()

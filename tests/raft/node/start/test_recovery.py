@@ -75,7 +75,8 @@ async def test_the_snapshot_of_a_clean_stop_can_be_used(tmp_path: Path) -> None:
         old = await cluster.bootstrap()
         await old.raft.propose(b"a")
     async with LocalCluster(tmp_path / "new") as cluster:
-        node = cluster.start(7, free_address(), bootstrap_from_snapshot=old.log_dir)
+        (file,) = old.log_dir.rglob("*.stop")
+        node = cluster.start(7, free_address(), bootstrap_from_snapshot=file)
         assert await node.raft.propose(b"a") == b"a:2"
 
 

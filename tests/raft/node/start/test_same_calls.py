@@ -85,6 +85,7 @@ async def test_a_removed_id_from_a_member_without_a_leader_cannot_join(
     ticket = await cluster.ticket(removed, stale)
     assert ticket.reserved_id == 5
     cluster.network.heal()
+    await stale.raft.read_index()  # otherwise it can be the first to answer, with another reason
     removed.start(ticket.reserved_id)
     if has_lost_its_disk:
         with pytest.raises(NodeStopped, match="because of: node 5 was removed"):

@@ -47,11 +47,13 @@ async def test_no_call_of_the_state_machine_runs_on_the_event_loop(tmp_path: Pat
             threads.append(threading.current_thread())
             return b""
 
+        async def snapshot(self) -> bytes:
+            return super().encode()
+
     async with LocalCluster(tmp_path, Watched) as cluster:
         node = await cluster.bootstrap()
         async with create_client(node.address) as client:
             await client.inspect()
             await client.read_state()
-        # Before the stop, whose snapshot is a coroutine that calls `encode`.
         assert threads
         assert threading.current_thread() not in threads

@@ -1,0 +1,16 @@
+"""A web application with a node in a global variable; see test_web_servers.py."""
+
+import os
+
+from fastapi import FastAPI
+
+from raftify import Raft
+from tests.support.machines import Tally
+
+raft = Raft.open(
+    Tally(),
+    address=os.environ["ADDRESS"],
+    cluster=os.environ["CLUSTER"],
+    data_dir=os.environ["DATA_DIR"],
+)
+app = FastAPI(lifespan=raft.lifespan)
