@@ -3,7 +3,7 @@
 # a restart from snapshot and log.
 source "$(dirname "$0")/../support/testing.sh"
 
-start() { run "$1" examples.matchengine --http-addr "${http[$1]}"; }
+start() { run "$1" examples.matchengine --cluster "$cluster" --http-addr "${http[$1]}"; }
 leader_of() { call GET "$1" /status | field leader_id; }
 responds() { call GET "$1" /status; }
 # order ID SIDE PRICE QUANTITY: prints a limit order for BTC-USD

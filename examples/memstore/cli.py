@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import sys
 
-from examples.memstore.store import HashStore, SetCommand
 from raftify.cli.main import main
+
+from .store import HashStore, SetCommand
 
 if __name__ == "__main__":
     sys.exit(main(decoder=SetCommand, machine=HashStore, prog="memstore-cli"))

@@ -2,7 +2,8 @@
 # Tests a memstore cluster with curl: the leader is killed, a disk is lost, and a node leaves.
 source "$(dirname "$0")/../support/testing.sh"
 
-start() { run "$1" examples.memstore --web-server "${http[$1]}"; }
+# start NODE [PEER]: without a peer, a new node creates a cluster
+start() { run "$1" examples.memstore --web-server "${http[$1]}" ${2+--peer-addr "${raft[$2]}"}; }
 leader_of() { call GET "$1" /leader | field leader_id; }
 responds() { call GET "$1" /peers; }
 # has NODE KEY VALUE: succeeds if the node has this value
@@ -10,17 +11,22 @@ has() { [ "$(call GET "$1" "/store/$2")" = "$3" ]; }
 # has_peers NODE COUNT
 has_peers() { [ "$(call GET "$1" /peers | "$PYTHON" -c 'import json, sys; print(len(json.load(sys.stdin)))')" = "$2" ]; }
 
-step "Start three nodes, which create a cluster"
-start_all
+step "Start the first node. Two further nodes join it"
+start 1
+await "node 1 responding" responds 1
+for n in 2 3; do
+  start "$n" 1
+  await "node $n responding" responds "$n"
+done
 for n in 1 2 3; do await "node $n having three peers" has_peers "$n" 3; done
 show GET 1 /peers
 show GET 2 /leader
 
 step "Write on a follower. Every node receives the value"
 show PUT 2 /store/fruit/apple
-show PUT 3 /store/text 'any bytes, /slashes/ too'
+show PUT 3 /store/text 'any text, /slashes/ too'
 for n in 1 2 3; do await "node $n having the value" has "$n" fruit apple; done
-[ "$(call GET 1 '/store/text?linearizable')" = 'any bytes, /slashes/ too' ] || fail "the text is different"
+[ "$(call GET 1 '/store/text?linearizable')" = 'any text, /slashes/ too' ] || fail "the text is different"
 expect 404 GET 1 /store/none
 
 step "Create a snapshot, and transfer leadership to node 2"
@@ -37,10 +43,11 @@ start "$leader"
 await "node $leader responding" responds "$leader"
 await "node $leader having the last write" has "$leader" fruit pear
 
-step "Kill node $leader again and delete its data. The same command replaces it"
+step "Kill node $leader again and delete its data. Remove its id, and let it join again"
 { kill -KILL "${pid[$leader]}" && wait "${pid[$leader]}" || true; } 2>/dev/null
 rm -r "$work/node-$leader"
-start "$leader"
+"$PYTHON" -m raftify.cli.main member remove "${raft[$survivor]}" -- "$leader"
+start "$leader" "$survivor"
 await "node $leader responding" responds "$leader"
 await "node $leader having the last write" has "$leader" fruit pear
 has_peers "$leader" 3 || fail "the lost node is still a member"

@@ -9,10 +9,9 @@ from http import HTTPStatus
 
 from aiohttp import web
 
-from examples.memstore.store import HashStore, SetCommand
-from examples.support.http_status import http_status
-from raftify import Raft
-from raftify.errors import NotLeader, RaftifyError
+from raftify import Raft, errors
+
+from .store import HashStore, SetCommand
 
 #: Higher than raftify's own limit, so that the client receives the error of raftify.
 MAX_BODY_BYTES = 64 << 20
@@ -43,13 +42,30 @@ async def errors_as_json(
 ) -> web.StreamResponse:
     try:
         return await handler(request)
-    except RaftifyError as error:
+    except errors.RaftifyError as error:
         body = {"error": type(error).__name__, "message": str(error)}
-        if isinstance(error, NotLeader):
+        if isinstance(error, errors.NotLeader):
             body["leader_address"] = error.leader_address
         return web.json_response(body, status=http_status(error))
     except web.HTTPError as error:
         return error_response(error.reason.replace(" ", ""), error.text or "", error.status)
+
+
+def http_status(error: errors.RaftifyError) -> HTTPStatus:
+    """Return the status for an error. It shows the client whether it can retry."""
+    match error:
+        case errors.ConfigError():
+            return HTTPStatus.BAD_REQUEST
+        case errors.ProposalTooLarge():
+            return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
+        case errors.RejectEntry() | errors.ConfChangeRejected() | errors.TransferRejected():
+            return HTTPStatus.CONFLICT
+        case errors.OutcomeUnknown():  # the request may still take effect
+            return HTTPStatus.GATEWAY_TIMEOUT
+        case errors.Rejected() | errors.NodeStopped():  # the request had no effect
+            return HTTPStatus.SERVICE_UNAVAILABLE
+        case _:
+            return HTTPStatus.INTERNAL_SERVER_ERROR
 
 
 def error_response(kind: str, message: str, status: int) -> web.Response:
@@ -59,26 +75,30 @@ def error_response(kind: str, message: str, status: int) -> web.Response:
 @routes.get("/store/{key}")
 async def get_value(request: web.Request) -> web.Response:
     """Return the value on this node, which may be old. With ?linearizable, return the latest."""
-    raft, key = request.app[RAFT], request.match_info["key"]
-    if "linearizable" in request.query:
-        await raft.read_index()
-    value = raft.state_machine().get(key)
+    key = request.match_info["key"]
+    stale = "linearizable" not in request.query
+    value = await request.app[RAFT].read(lambda store: store.get(key), stale=stale)
     if value is None:
         return error_response("NoSuchKey", f"key {key!r} does not exist", HTTPStatus.NOT_FOUND)
-    return web.Response(body=value, content_type="text/plain", charset="utf-8")
+    return web.Response(text=value)
 
 
 @routes.put("/store/{key}")
 async def put_body(request: web.Request) -> web.Response:
-    return await set_value(request, await request.read())
+    body = await request.read()
+    try:
+        value = body.decode()
+    except UnicodeDecodeError:
+        raise web.HTTPBadRequest(text="the value must be text in UTF-8") from None
+    return await set_value(request, value)
 
 
 @routes.put("/store/{key}/{value:.+}")
 async def put_value(request: web.Request) -> web.Response:
-    return await set_value(request, request.match_info["value"].encode())
+    return await set_value(request, request.match_info["value"])
 
 
-async def set_value(request: web.Request, value: bytes) -> web.Response:
+async def set_value(request: web.Request, value: str) -> web.Response:
     command = SetCommand(request.match_info["key"], value)
     result = await request.app[RAFT].propose(command)
     return web.Response(body=result, content_type="text/plain", charset="utf-8")
@@ -111,7 +131,11 @@ async def debug(request: web.Request) -> web.Response:
     )
 
 
+# The following routes also accept GET, because raftify for Rust uses that method.
+
+
 @routes.post("/leave")
+@routes.get("/leave", allow_head=False)
 async def leave(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     await raft.leave()
@@ -119,11 +143,13 @@ async def leave(request: web.Request) -> web.Response:
 
 
 @routes.post("/snapshot")
+@routes.get("/snapshot", allow_head=False)
 async def create_snapshot(request: web.Request) -> web.Response:
     return web.json_response({"index": await request.app[RAFT].make_snapshot()})
 
 
 @routes.post("/transfer_leader/{id}")
+@routes.get("/transfer_leader/{id}", allow_head=False)
 async def transfer_leader(request: web.Request) -> web.Response:
     text = request.match_info["id"]
     if not (text.isascii() and text.isdigit()):
@@ -134,6 +160,7 @@ async def transfer_leader(request: web.Request) -> web.Response:
 
 
 @routes.post("/campaign")
+@routes.get("/campaign", allow_head=False)
 async def campaign(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     node_id, conf = raft.get_id(), raft.metrics().membership.conf_state
@@ -147,7 +174,17 @@ async def campaign(request: web.Request) -> web.Response:
     return web.json_response({"campaigning": node_id})
 
 
+@routes.post("/demote/{term}/{leader_id}")
+@routes.get("/demote/{term}/{leader_id}", allow_head=False)
+async def demote(request: web.Request) -> web.Response:
+    """Give up leadership. Both numbers are ignored, because only an election may set them."""
+    raft = request.app[RAFT]
+    await raft.step_down()
+    return web.json_response({"demoted": raft.get_id()})
+
+
 @routes.post("/leave_joint")
+@routes.get("/leave_joint", allow_head=False)
 async def leave_joint(request: web.Request) -> web.Response:
     raft = request.app[RAFT]
     index_before = raft.metrics().membership.index

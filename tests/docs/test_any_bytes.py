@@ -21,6 +21,7 @@ from examples.memstore.store import HashStore, SetCommand
 from examples.sqlite_counters import SqliteCounters
 from examples.support.children import TOP
 from raftify import AbstractStateMachine, RejectEntry
+from tests.support.entry_types import is_refused
 
 VALUES = [
     b"", b"1", b"-1", b"9" * 4300, b"9" * 4300, b"9" * 5000, b"NaN", b"1e999", b"null", b"true",
@@ -31,10 +32,12 @@ FORMS = [
     b"%s", b'["a",%s]', b'[%s,"a"]', b"[%s,1]", b"{%s:1}", b"ann %s", b"%s 1",
     b'{"Set":{"key":%s,"value":"v"}}', b'{"Append":{"key":"k","value":%s}}',
     b'{"Delete":{"key":"k"},"session":1,"seq":%s}', b'{"Open":%s,"Open":{}}',
+    b'{"SetCommand":{"key":"k","value":%s}}', b'{"Increment":{"name":%s}}',
 ]  # fmt: skip
 VALID = [
     b'{"Open":{}}',
-    SetCommand("k", b"v").encode(),
+    SetCommand("k", "v").encode(),
+    b'{"Increment":{"name":"a"}}',
     CancelOrder("BUY").encode(),
     *(PlaceOrder(side.name, "X", side, Kind.LIMIT, 5, 5).encode() for side in Side),
 ]
@@ -66,6 +69,8 @@ async def result_of(call: Any) -> Any:
 
 
 async def apply(machine: AbstractStateMachine, data: bytes) -> object:
+    if is_refused(machine, data):
+        return None
     try:
         return bytes(await result_of(machine.apply(data)))
     except RejectEntry as error:

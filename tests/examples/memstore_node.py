@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
-from tests.examples.web_node import WebNode, start_cluster
+from tests.examples.web_node import WebNode
 
 
 class MemstoreNode(WebNode):
@@ -18,6 +18,14 @@ class MemstoreNode(WebNode):
             directory, "-m", "examples.memstore", "--raft-addr", "{raft}",
             "--web-server", "{http}", "--log-dir", "{dir}",
         )  # fmt: skip
+        #: The value of --peer-addr, or "" for the first node.
+        self.peer_addr = ""
+
+    def start_options(self) -> list[str]:
+        options = ["--tick", "0.05"]
+        if self.peer_addr:
+            options += ["--peer-addr", self.peer_addr]
+        return options
 
     async def put(self, key: str, value: str) -> None:
         assert await self.call("PUT", f"/store/{key}", value.encode()) == (200, value)
@@ -43,8 +51,9 @@ async def cluster_of_three(directory: Path) -> AsyncIterator[list[MemstoreNode]]
     """Start nodes 1, 2 and 3. Node 1 leads."""
     async with contextlib.AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(MemstoreNode(directory / name)) for name in "abc"]
-        # The ids have the order of the addresses.
-        nodes.sort(key=lambda node: node.raft_addr)
-        await start_cluster(nodes)
+        await nodes[0].start()
+        for node in nodes[1:]:
+            node.peer_addr = nodes[0].raft_addr
+            await node.start()
         await nodes[0].json("POST", "/transfer_leader/1")
         yield nodes

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
+import shutil
 import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -10,8 +12,13 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from examples.support.children import TOP
+from raftify import create_client
+from raftify.errors import UnsupportedCommand
 from tests.examples.memstore_node import MemstoreNode, cluster_of_three
 from tests.examples.web_node import LONG_TICK
+from tests.support.ports import free_address
+from tests.support.programs import program, read_until
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(120), pytest.mark.asyncio(loop_scope="module")]
 
@@ -68,8 +75,9 @@ async def test_errors_have_a_json_body_and_a_status(tmp_path: Path) -> None:
 
         assert await error_of("GET", "/store/none") == (404, "NoSuchKey")
         assert await error_of("GET", "/nowhere") == (404, "NotFound")
-        assert await error_of("GET", "/leave") == (405, "MethodNotAllowed")
-        assert await error_of("PUT", "/store/k", bytes(17 << 20)) == (413, "ProposalTooLarge")
+        assert await error_of("PUT", "/leave") == (405, "MethodNotAllowed")
+        assert await error_of("PUT", "/store/k", b"\xff") == (400, "BadRequest")
+        assert await error_of("PUT", "/store/k", b"x" * (17 << 20)) == (413, "ProposalTooLarge")
         assert await error_of("POST", "/transfer_leader/x") == (400, "BadRequest")
         assert await error_of("POST", "/transfer_leader/9") == (409, "TransferRejected")
         assert await error_of("POST", "/leave") == (409, "ConfChangeRejected")
@@ -81,7 +89,7 @@ async def test_a_further_node_joins_and_exits_when_it_leaves(
 ) -> None:
     async with MemstoreNode(tmp_path) as fourth:
         await nodes[0].put("k", "before")
-        fourth.cluster = nodes[0].cluster
+        fourth.peer_addr = nodes[0].raft_addr
         await fourth.start()
         assert await fourth.get("k") == "before"
         assert sorted(await nodes[0].json("GET", "/peers")) == ["1", "2", "3", "4"]
@@ -110,13 +118,67 @@ async def test_a_node_that_cannot_start_reports_one_line_and_does_not_join(
     """Otherwise each failed start would add a voter that is down, until there is no quorum."""
     running = nodes[0]
     async with MemstoreNode(tmp_path) as other:
-        other.cluster = running.cluster
+        other.peer_addr = running.raft_addr
         assert "StorageLocked" in await other.cannot_start(
             "--log-dir", str(running.directory / "log")
         )
         assert "cannot listen on" in await other.cannot_start("--web-server", running.http_addr)
         assert "--web-server: " in await other.cannot_start("--web-server", "foo")
-        assert "cannot listen on" in await other.cannot_start("--raft-addr", running.raft_addr)
+        assert "JoinRejected" in await other.cannot_start("--raft-addr", running.raft_addr)
+        assert "cannot listen on" in await other.cannot_start("--raft-addr", running.http_addr)
         assert "ConfigError" in await other.cannot_start("--raft-addr", "nowhere")
         assert "tick_interval must be" in await other.cannot_start("--tick", "-1")
     assert sorted(await running.json("GET", "/peers")) == ["1", "2", "3"]
+
+
+async def test_invalid_bytes_stop_no_node(nodes: list[MemstoreNode]) -> None:
+    async with create_client(nodes[1].raft_addr, timeout=30) as client:
+        with pytest.raises(UnsupportedCommand):
+            await client.propose(b"hello")
+    await nodes[0].put("k", "still running")
+    for node in nodes:
+        assert await node.get("k") == "still running"
+
+
+async def test_followers_restart_while_the_first_node_is_down(tmp_path: Path) -> None:
+    async with cluster_of_three(tmp_path) as (first, second, third):
+        await third.put("old", "1")
+        for node in (first, second, third):
+            await node.stop(signal.SIGKILL)
+        await asyncio.gather(second.start(), third.start())
+        assert await second.get("old") == "1"
+        await third.put("new", "2")
+        await first.start()
+        assert await first.get("new") == "2"
+        assert sorted(await first.json("GET", "/peers")) == ["1", "2", "3"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "mystore --raft-addr {raft} --web-server {http}",
+        (
+            "raftify.cli.main serve mystore.store:HashStore"
+            " --address {raft} --cluster {raft} --data-dir data"
+        ),
+    ],
+    ids=["program", "serve"],
+)
+async def test_a_copy_of_the_folder_serves_its_client(command: str, tmp_path: Path) -> None:
+    shutil.copytree(TOP / "examples/memstore", tmp_path / "mystore")
+    # This module hides the examples of the checkout.
+    (tmp_path / "examples.py").write_text("raise ImportError('the copy imports an example')")
+    address = free_address()
+
+    async def run_client(*arguments: str) -> object:
+        async with program("-m", "mystore.client", address, *arguments, cwd=tmp_path) as client:
+            output, _ = await client.communicate()
+        assert client.returncode == 0, output.decode()
+        return json.loads(output)
+
+    arguments = command.format(raft=address, http=free_address()).split()
+    async with program("-m", *arguments, cwd=tmp_path) as node:
+        await read_until(node, " serves ")
+        assert await run_client("fruit") is None
+        assert await run_client("fruit", "pear") == "pear"
+        assert await run_client("fruit") == "pear"

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from examples.memstore.store import HashStore, SetCommand
-from raftify import RejectEntry
 
 
 @pytest.mark.parametrize(
     "command",
-    [SetCommand("", b""), SetCommand("k", b"v"), SetCommand("ключ/\0", bytes(range(256)))],
+    [SetCommand("", ""), SetCommand("k", "v"), SetCommand("ключ/\0", "\n\\\x7f")],
     ids=["empty", "plain", "odd"],
 )
 def test_a_command_can_be_decoded(command: SetCommand) -> None:
@@ -19,22 +19,23 @@ def test_a_command_can_be_decoded(command: SetCommand) -> None:
 
 async def test_apply_stores_and_returns_the_value() -> None:
     store = HashStore()
-    assert await store.apply(SetCommand("k", b"old").encode()) == b"old"
-    assert await store.apply(SetCommand("k", b"new").encode()) == b"new"
-    assert store.get("k") == b"new"
+    assert await store.apply(SetCommand("k", "old").encode()) == b"old"
+    assert await store.apply(SetCommand("k", "new").encode()) == b"new"
+    assert store.get("k") == "new"
 
 
-@pytest.mark.parametrize("data", [b"", b"abc", b"\0\0\0\x09k", b"\0\0\0\x01\xff"])
-async def test_an_invalid_command_changes_nothing(data: bytes) -> None:
-    store = HashStore({"k": b"v"})
-    with pytest.raises(RejectEntry, match="invalid command"):
-        await store.apply(data)
-    assert store.encode() == HashStore({"k": b"v"}).encode()
+@pytest.mark.parametrize(
+    "data",
+    [b"", b"abc", b'{"SetCommand":{"key":"k"}}', b'{"SetCommand":{"key":"\xff","value":""}}'],
+)
+def test_the_entry_type_refuses_an_invalid_command(data: bytes) -> None:
+    with pytest.raises((ValueError, msgspec.DecodeError)):
+        HashStore.entry_type.decode(data)
 
 
 def test_a_snapshot_replaces_the_whole_store() -> None:
-    store = HashStore({"stale": b"1"})
-    store.restore(HashStore({"a": b"", "b": b"\0\xff"}).snapshot())
+    store = HashStore({"stale": "1"})
+    store.restore(HashStore({"a": "", "b": "\0\xff"}).snapshot())
     assert store.get("stale") is None
-    assert (store.get("a"), store.get("b")) == (b"", b"\0\xff")
-    assert HashStore.decode(store.encode()).get("b") == b"\0\xff"
+    assert (store.get("a"), store.get("b")) == ("", "\0\xff")
+    assert HashStore.decode(store.encode()).get("b") == "\0\xff"

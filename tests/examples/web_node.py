@@ -44,10 +44,14 @@ class WebNode:
         assert self._process is not None, "the node was not started"
         return self._process
 
+    def start_options(self) -> list[str]:
+        """Return the options that each start adds to the arguments."""
+        return ["--cluster", self.cluster, "--tick", "0.05"]
+
     async def spawn(self, *options: str) -> None:
         """Start the program. Do not wait until it serves HTTP."""
         self.output = b""
-        arguments = [*self._arguments, "--cluster", self.cluster, "--tick", "0.05", *options]
+        arguments = [*self._arguments, *self.start_options(), *options]
         with (self.directory / "stderr.txt").open("wb") as errors:
             self._process = await start_python(*arguments, stderr=errors)
 

@@ -229,8 +229,8 @@ def test_decoders_are_imported_from_the_current_directory(tmp_path: Path, text_l
 @pytest.mark.slow
 @pytest.mark.real
 def test_cli_of_memstore(tmp_path: Path) -> None:
-    store = HashStore({"colour": b"red", "size": b"9"})
-    command = SetCommand("colour", b"blue")
+    store = HashStore({"colour": "red", "size": "9"})
+    command = SetCommand("colour", "blue")
     log = make_log(tmp_path / "log", command.encode(), snapshot=store.snapshot())
     assert str(command) in run_program("examples.memstore.cli", "describe", "logs", log)
     metadata = run_program("examples.memstore.cli", "describe", "metadata", log)
