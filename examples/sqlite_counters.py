@@ -1,27 +1,44 @@
-"""A state machine that keeps its data in a SQLite database.
+"""A replicated web service with FastAPI and SQLite. Copy this file to start your own.
 
-    python -m examples.sqlite_counters data 127.0.0.1:7171
+    python examples/sqlite_counters.py --port 8001 --data-dir data/1 \\
+        --address 127.0.0.1:7171 --cluster 127.0.0.1:7171
 
-The program increments a counter at each start, and prints the table. For a cluster, start it on
-each machine with its own address first, and then the addresses of the others. All machines need
-the same RAFTIFY_SECRET, which `raftify-cli secret` generates.
+    curl -X POST http://127.0.0.1:8001/counters/visits
+    curl http://127.0.0.1:8001/counters
+    curl -X DELETE http://127.0.0.1:8001/counters/visits
+
+A timer increments the counter "ticks". It runs only on the leader, and moves to the next leader.
+
+For three nodes, give each its own port, directory and address, and list all addresses in
+`--cluster`, with commas. Several machines need the same RAFTIFY_SECRET, which `raftify-cli secret`
+generates. The secret does not protect the HTTP API.
 """
 
 from __future__ import annotations
 
+import argparse
 import asyncio
 import json
+import logging
 import shutil
 import sqlite3
-import sys
 import weakref
-from collections.abc import Callable
-from contextlib import closing
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing
+from dataclasses import dataclass
+from http import HTTPStatus
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO, Self
 
-from raftify import BinaryWriter, Raft, StreamingStateMachine
+import uvicorn
+from fastapi import FastAPI, Request
+from fastapi.responses import JSONResponse
+
+from raftify import AbstractLogEntry, BinaryWriter, Raft, StreamingStateMachine
+from raftify.errors import OutcomeUnknown, Rejected
+
+logger = logging.getLogger("counters")
 
 _TABLES = """
 CREATE TABLE IF NOT EXISTS counters (name TEXT PRIMARY KEY, value INTEGER NOT NULL);
@@ -33,8 +50,25 @@ RETURNING value
 """
 
 
+class Command(AbstractLogEntry):
+    """The base class of all log entries. Its `decode` returns an instance of a subclass."""
+
+
+@dataclass
+class Increment(Command):
+    name: str
+
+
+@dataclass
+class Delete(Command):
+    name: str
+
+
 class SqliteCounters(StreamingStateMachine):
-    """Counters in the database `path`. Each log entry is the name of a counter to increment."""
+    """Counters in the database `path`."""
+
+    # The leader refuses all other proposals, so `apply` receives only valid commands.
+    entry_type = Command
 
     def __init__(self, path: Path | str = ":memory:") -> None:
         self._path = path
@@ -51,9 +85,14 @@ class SqliteCounters(StreamingStateMachine):
         self._database.executescript(_TABLES)
 
     def apply(self, data: bytes) -> bytes:
-        name = data.decode(errors="replace")
+        """Apply a command. Return the new value of its counter."""
+        value = 0
         with self._database:  # one transaction
-            [(value,)] = self._database.execute(_INCREMENT, (name,)).fetchall()
+            match Command.decode(data):
+                case Increment(name):
+                    [(value,)] = self._database.execute(_INCREMENT, (name,)).fetchall()
+                case Delete(name):
+                    self._database.execute("DELETE FROM counters WHERE name = ?", (name,))
             self._store_index()
         return str(value).encode()
 
@@ -110,18 +149,70 @@ class SqliteCounters(StreamingStateMachine):
         return machine
 
 
-async def main(folder: str, address: str, *others: str) -> None:
-    """Run a node with its log and its database in `folder`, and increment a counter once."""
-    counters = SqliteCounters(Path(folder, "counters.sqlite"))
-    async with Raft.open(
-        counters, address=address, cluster=[address, *others], data_dir=Path(folder, "log")
-    ) as raft:
-        await raft.ready(timeout=60)
-        await raft.propose(b"starts")
-        print(counters.counters())
-        if others:
-            await raft.wait_until_stopped()
+def create_app(raft: Raft[SqliteCounters], timer_seconds: float) -> FastAPI:
+    """Return the web application, which starts and stops `raft`."""
+
+    async def run_timer(term: int) -> None:
+        """Run until this node loses leadership. After an exception, the node calls it again."""
+        logger.info("started the timer at term %d", term)
+        while True:
+            await asyncio.sleep(timer_seconds)
+            # With `term`, a deposed leader cannot add a tick through the new leader.
+            ticks = await raft.propose(Increment("ticks"), term=term)
+            logger.info("timer tick %d", int(ticks))
+
+    @asynccontextmanager
+    async def lifespan(app: FastAPI) -> AsyncIterator[None]:
+        # If the node fails, the process exits, so that a supervisor can restart it.
+        async with raft.lifespan(app):
+            raft.on_leader_change(run_timer)
+            yield
+
+    app = FastAPI(lifespan=lifespan)
+
+    @app.get("/counters")
+    async def get_counters() -> dict[str, int]:
+        # The function runs on the thread of `apply`, so it never sees half a transaction.
+        return await raft.read(SqliteCounters.counters)
+
+    @app.post("/counters/{name}")
+    async def increment(name: str) -> int:
+        return int(await raft.propose(Increment(name)))
+
+    @app.delete("/counters/{name}")
+    async def delete(name: str) -> None:
+        await raft.propose(Delete(name))
+
+    @app.exception_handler(Rejected)
+    async def had_no_effect(_request: Request, error: Rejected) -> JSONResponse:
+        return JSONResponse({"detail": str(error)}, HTTPStatus.SERVICE_UNAVAILABLE)
+
+    @app.exception_handler(OutcomeUnknown)
+    async def may_take_effect(_request: Request, error: OutcomeUnknown) -> JSONResponse:
+        return JSONResponse({"detail": str(error)}, HTTPStatus.GATEWAY_TIMEOUT)
+
+    return app
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description="Run a node of the counter service.")
+    parser.add_argument("--address", required=True, help="host:port for the other nodes")
+    parser.add_argument("--cluster", required=True, help="the addresses of all nodes, with commas")
+    parser.add_argument("--data-dir", required=True, type=Path, help="for the log and the database")
+    parser.add_argument("--host", default="127.0.0.1", help="host of the HTTP API")
+    parser.add_argument("--port", type=int, default=8001, help="port of the HTTP API")
+    parser.add_argument("--timer", type=float, default=10.0, help="seconds between two ticks")
+    options = parser.parse_args()
+    logging.basicConfig(level=logging.INFO)
+
+    raft = Raft.open(
+        SqliteCounters(options.data_dir / "counters.sqlite"),
+        address=options.address,
+        cluster=options.cluster,
+        data_dir=options.data_dir / "log",
+    )
+    uvicorn.run(create_app(raft, options.timer), host=options.host, port=options.port)
 
 
 if __name__ == "__main__":
-    asyncio.run(main(*sys.argv[1:]))
+    main()

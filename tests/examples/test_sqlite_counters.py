@@ -4,19 +4,24 @@ from __future__ import annotations
 
 import os
 import shutil
+from asyncio.subprocess import Process
 from collections.abc import Sequence
+from contextlib import AsyncExitStack
 from pathlib import Path
 from tempfile import mkdtemp
+from typing import Any
 
+import aiohttp
 import pytest
 
-from examples.sqlite_counters import SqliteCounters
-from raftify import Raft
-from raftify.errors import StateMachineError
+from examples.sqlite_counters import Delete, Increment, SqliteCounters
+from examples.support.children import TOP
+from raftify import Raft, create_client
+from raftify.errors import StateMachineError, UnsupportedCommand
 from raftify.testing import StateMachineSuite
 from tests.support.local_cluster import make_config
-from tests.support.ports import free_address
-from tests.support.programs import program
+from tests.support.ports import free_address, free_port
+from tests.support.programs import end, program, read_until
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 
@@ -29,7 +34,8 @@ class TestSqliteCounters(StateMachineSuite):
         return SqliteCounters(Path(mkdtemp(dir=os.environ.get("TMPDIR")), "counters.sqlite"))
 
     def entries(self) -> Sequence[bytes]:
-        return [b"a", b"b", b"a", b"\xff", b""]
+        commands = [Increment("a"), Increment("b"), Increment("a"), Delete("b"), Increment("")]
+        return [command.encode() for command in commands]
 
 
 @pytest.mark.real
@@ -42,8 +48,10 @@ async def test_each_entry_is_applied_once_after_restarts(tmp_path: Path) -> None
             counters, address=address, cluster=address, data_dir=tmp_path, config=make_config()
         ) as raft:
             await raft.ready(timeout=30)
-            assert counters.counters() == ({"a": 5 * (start - 1)} if start > 1 else {})
-            results = await raft.propose_many([b"a"] * 5)
+            assert await raft.read(SqliteCounters.counters) == (
+                {"a": 5 * (start - 1)} if start > 1 else {}
+            )
+            results = await raft.propose_many([Increment("a")] * 5)
             assert results[-1] == str(5 * start).encode()
             if start == 2:
                 await raft.make_snapshot()
@@ -59,10 +67,10 @@ async def test_a_lost_database_is_restored(tmp_path: Path) -> None:
             counters, address=address, cluster=address, data_dir=tmp_path, config=make_config()
         ) as raft:
             await raft.ready(timeout=30)
-            assert counters.counters() == ({"a": 7} if start else {})
-            await raft.propose_many([b"a"] * 4)
+            assert await raft.read(SqliteCounters.counters) == ({"a": 7} if start else {})
+            await raft.propose_many([Increment("a")] * 4)
             await raft.make_snapshot()
-            await raft.propose_many([b"a"] * 3)
+            await raft.propose_many([Increment("a")] * 3)
         shutil.rmtree(path.parent)
 
 
@@ -70,7 +78,7 @@ async def test_a_lost_database_is_restored(tmp_path: Path) -> None:
 async def test_the_database_of_another_log_is_rejected(tmp_path: Path) -> None:
     counters = SqliteCounters(tmp_path / "counters.sqlite")
     counters.entry_index = 500
-    counters.apply(b"a")
+    counters.apply(Increment("a").encode())
     address = free_address()
     with pytest.raises(StateMachineError, match=r"up to index 500, but .* Delete the data of"):
         async with Raft.open(
@@ -80,12 +88,51 @@ async def test_the_database_of_another_log_is_rejected(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
-async def test_the_program_counts_its_starts(tmp_path: Path) -> None:
-    address = free_address()
-    for start in (1, 2, 3):
-        async with program(
-            "-m", "examples.sqlite_counters", str(tmp_path / "data"), address, stderr=None
-        ) as process:
-            output, _ = await process.communicate()
-        assert output.decode() == f"{{'starts': {start}}}\n"
-        assert process.returncode == 0
+@pytest.mark.timeout(180)
+async def test_a_copy_of_the_service_runs_its_timer_only_on_the_leader(tmp_path: Path) -> None:
+    shutil.copy(TOP / "examples/sqlite_counters.py", tmp_path / "service.py")
+    ports = {free_address(): free_port() for _ in range(3)}
+
+    async def call(method: str, address: str, path: str = "") -> Any:
+        url = f"http://127.0.0.1:{ports[address]}/counters{path}"
+        async with aiohttp.request(method, url, raise_for_status=True) as response:
+            return await response.json()
+
+    async def start(address: str) -> Process:
+        service = program(
+            "service.py", "--address", address, "--cluster", ",".join(ports), "--timer", "0.2",
+            "--port", str(ports[address]), "--data-dir", str(ports[address]), cwd=tmp_path,
+        )  # fmt: skip
+        process = await stack.enter_async_context(service)
+        await read_until(process, "running on")
+        return process
+
+    async def find_leader() -> str:
+        await client.session().propose(Delete("none"))  # waits for a running leader
+        view = await client.get_cluster_view()
+        peers = await client.get_peers()
+        return peers[view.leader_id].address
+
+    async with AsyncExitStack() as stack, create_client(list(ports), timeout=60) as client:
+        nodes = {address: await start(address) for address in ports}
+        first = await find_leader()
+        await read_until(nodes[first], "timer tick")
+        with pytest.raises(UnsupportedCommand):
+            await client.propose(b"hello")
+        assert [await call("POST", address, "/visits") for address in ports] == [1, 2, 3]
+        before = await call("GET", first)
+
+        await end(nodes[first])
+        second = await find_leader()
+        await read_until(nodes[second], "timer tick")
+        follower = await start(first)
+        after = await call("GET", first)
+        assert after["visits"] == 3
+        assert after["ticks"] > before["ticks"]
+        await call("DELETE", first, "/visits")
+        assert "visits" not in await call("GET", second)
+
+        follower.terminate()
+        output, _ = await follower.communicate()
+        assert b"Application shutdown complete" in output
+        assert b"started the timer" not in output

@@ -14,9 +14,10 @@ from examples.kvstore.store import KvStore
 from examples.matchengine.engine.orders import CancelOrder, Kind, PlaceOrder, Side
 from examples.matchengine.machine import MatchMachine
 from examples.memstore import store, three_nodes
-from examples.sqlite_counters import SqliteCounters
+from examples.sqlite_counters import Increment, SqliteCounters
 from raftify import RejectEntry
 from tests.robustness.fuzz.inputs import chance, changed_json, damaged, key, number, steps, text
+from tests.support.entry_types import is_refused
 
 
 def _write(random: Random) -> bytes:
@@ -37,9 +38,9 @@ def _order(random: Random) -> bytes:
 _MACHINES: list[tuple[Callable[[], Any], Callable[[Random], bytes]]] = [
     (KvStore, _write),
     (MatchMachine, _order),
-    (store.HashStore, lambda random: store.SetCommand(text(random), key(random)).encode()),
+    (store.HashStore, lambda random: store.SetCommand(text(random), text(random)).encode()),
     (three_nodes.HashStore, lambda random: three_nodes.SetCommand(text(random), "a").encode()),
-    (SqliteCounters, key),
+    (SqliteCounters, lambda random: Increment(text(random)).encode()),
     (WriteCounter, key),
 ]
 
@@ -55,6 +56,8 @@ def machines(random: Random) -> None:
     async def run(machine: Any, restored: Any) -> None:
         for _ in steps(random):
             entry = damaged(random, generate(random))
+            if is_refused(machine, entry):
+                continue
             with suppress(RejectEntry):
                 assert await _result(machine.apply(entry)) == await _result(restored.apply(entry))
             if chance(random, 0.1):
