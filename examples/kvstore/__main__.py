@@ -4,27 +4,27 @@ from __future__ import annotations
 
 import argparse
 import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 from examples.kvstore.store import KvStore
 from examples.kvstore.web import KvApi
-from examples.support.program import add_common_options, add_node_options, listen, run_program
+from examples.support.program import (
+    add_common_options,
+    add_node_options,
+    listen,
+    raft_addr_of,
+    run_program,
+    start_node,
+)
 from examples.support.web import serve_http
-from raftify import Config, LmdbStorage, Raft, ReservedId
+from raftify import Config
 
 LOG_PREFIX = "./logs/kvstore-"
-#: How long a node waits for the others, in seconds.
-START_SECONDS = 60.0
 
 
 def main() -> int:
     """Return the exit code, see `examples.support.program`."""
     parser = argparse.ArgumentParser(prog="python -m examples.kvstore", description=__doc__)
-    add_node_options(parser, log_prefix=LOG_PREFIX, manual_start=True)
-    parser.add_argument(
-        "--http-addr", required=True, metavar="HOST:PORT", help="address of the HTTP API"
-    )
+    add_node_options(parser, log_prefix=LOG_PREFIX)
     parser.add_argument(
         "--cluster-id", default="kvstore", metavar="NAME",
         help="nodes reject members of clusters with another name (default: %(default)s)",
@@ -45,38 +45,10 @@ async def run(arguments: argparse.Namespace) -> None:
         cluster_id=arguments.cluster_id,
         snapshot_entries=arguments.snapshot_entries,
     )
-    log_dir = arguments.log_dir or LOG_PREFIX + arguments.raft_addr.replace(":", "-")
-    start = open_node if arguments.id is None else bootstrap_node
     with listen("--http-addr", arguments.http_addr) as listener:
-        async with start(arguments, config, log_dir) as raft:
-            api = KvApi(raft, arguments.raft_addr, arguments.http_addr)
+        async with start_node(KvStore(), arguments, config) as raft:
+            api = KvApi(raft, raft_addr_of(arguments), arguments.http_addr)
             await serve_http(raft, api.create_app(), listener)
-
-
-@asynccontextmanager
-async def open_node(
-    arguments: argparse.Namespace, config: Config, log_dir: str
-) -> AsyncIterator[Raft[KvStore]]:
-    """The automatic start: resume, join, or create a cluster with the nodes in `--cluster`."""
-    async with Raft.open(
-        KvStore(),
-        address=arguments.raft_addr,
-        cluster=arguments.cluster,
-        data_dir=log_dir,
-        # The membership contains the names, so every node knows all HTTP addresses.
-        name=arguments.http_addr,
-        config=config,
-    ) as raft:
-        await raft.ready(timeout=START_SECONDS)
-        yield raft
-
-
-def bootstrap_node(arguments: argparse.Namespace, config: Config, log_dir: str) -> Raft[KvStore]:
-    """The manual start: resume, or wait for /init on this node or /add-learner on a member."""
-    # A plain id would make each new node create a cluster at once.
-    node_id = ReservedId(arguments.id)
-    storage = LmdbStorage.create(log_dir, config)
-    return Raft.bootstrap(node_id, arguments.raft_addr, storage, KvStore(), config)
 
 
 if __name__ == "__main__":

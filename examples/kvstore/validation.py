@@ -2,55 +2,10 @@
 
 from __future__ import annotations
 
-import json
-import math
-from http import HTTPStatus
-from typing import Any, Final
-
-from starlette.exceptions import HTTPException
-from starlette.requests import Request
+from typing import Any
 
 from examples.kvstore.commands import Command, check_text
-from examples.support.web import read_body
-from raftify import Address, Peer, Peers
-from raftify.errors import ConfigError
-
-MAX_BODY_BYTES: Final = 2 << 20
-#: Limits of the query parameter `timeout`, in seconds.
-MAX_TIMEOUT: Final = 60.0
-DEFAULT_TIMEOUT: Final = 5.0
-
-
-def bad_request(message: str) -> HTTPException:
-    return HTTPException(HTTPStatus.BAD_REQUEST, message)
-
-
-async def read_json(request: Request) -> Any:
-    """Return the request body as a JSON value, or None if it is empty."""
-    try:
-        body = await read_body(request, MAX_BODY_BYTES)
-    except ValueError as error:
-        raise bad_request(str(error)) from None
-    try:
-        return json.loads(body) if body else None
-    except RecursionError:
-        raise bad_request("the request body is nested too deeply") from None
-    except ValueError as error:
-        raise bad_request(f"the request body is not valid JSON: {error}") from None
-
-
-def timeout_of(request: Request) -> float:
-    """Return the query parameter `timeout` in seconds."""
-    text = request.query_params.get("timeout")
-    if text is None:
-        return DEFAULT_TIMEOUT
-    try:
-        seconds = float(text)
-    except ValueError:
-        seconds = math.nan
-    if not 0 < seconds <= MAX_TIMEOUT:
-        raise bad_request(f"timeout must be a number of seconds up to {MAX_TIMEOUT:g}")
-    return seconds
+from examples.support.validation import bad_request
 
 
 def parse_write(body: Any) -> Command:
@@ -65,48 +20,3 @@ def parse_key(body: Any) -> str:
         return check_text(body, "the key")
     except ValueError as error:
         raise bad_request(f'{error}: the request body must be a key such as "foo"') from None
-
-
-def parse_node_id(value: Any) -> int:
-    if isinstance(value, bool) or not isinstance(value, int) or not 1 <= value < 1 << 63:
-        raise bad_request(f"a node id must be a positive integer, not {value!r:.40}")
-    return value
-
-
-def parse_node_ids(body: Any) -> set[int]:
-    if not isinstance(body, list) or not body:
-        raise bad_request("the request body must be a list of node ids such as [1, 2, 3]")
-    ids = {parse_node_id(value) for value in body}
-    if len(ids) < len(body):
-        raise bad_request(f"the list contains a node id twice: {body!r:.80}")
-    return ids
-
-
-def parse_peer(value: Any) -> Peer:
-    """Convert `[id, Raft address]` or `[id, Raft address, HTTP address]`.
-
-    The HTTP address becomes the metadata of the peer. The membership contains the metadata, so
-    every node knows all HTTP addresses.
-    """
-    if not isinstance(value, list) or not 2 <= len(value) <= 3:
-        raise bad_request('a node must have the form [id, "raft host:port", "http host:port"]')
-    node_id, *addresses = value
-    try:
-        for address in addresses:
-            Address.parse(check_text(address, "an address"))
-        metadata = addresses[1].encode() if len(addresses) == 2 else b""
-        return Peer(parse_node_id(node_id), addresses[0], metadata=metadata)
-    except ValueError as error:
-        raise bad_request(str(error)) from None
-
-
-def parse_peers(body: Any) -> Peers | None:
-    """Convert a list of nodes. Return None if the body is empty, `{}` or `[]`."""
-    if body in (None, {}, []):
-        return None
-    if not isinstance(body, list):
-        raise bad_request("the request body must be a list of nodes, or {} for this node alone")
-    try:
-        return Peers([parse_peer(value) for value in body])
-    except ConfigError as error:
-        raise bad_request(str(error)) from None

@@ -1,4 +1,4 @@
-"""Command-line options, signals and exit codes that the example programs share.
+"""The options, the start of a node, the signals and the exit codes that the example programs share.
 
 Exit codes: 0 after Ctrl-C, after SIGTERM, or if the node has left the cluster; 1 if the node
 failed; 2 if an argument is invalid, or an address or the directory is in use. An error is printed
@@ -13,12 +13,21 @@ import logging
 import signal
 import socket
 import sys
-from collections.abc import Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Coroutine
+from contextlib import asynccontextmanager, suppress
+from typing import TypeVar
 
 import raftify
-from raftify import Address
+from raftify import AbstractStateMachine, Address, Config, LmdbStorage, Raft, ReservedId
 from raftify.errors import AddressInUse, ConfigError, RaftifyError, StorageLocked
+
+Machine = TypeVar("Machine", bound=AbstractStateMachine)
+
+#: How long a node waits for the others, in seconds.
+START_SECONDS = 60.0
+#: The default Raft port of a node is its HTTP port plus this number.
+RAFT_PORT_OFFSET = 1000
+MAX_PORT = 65535
 
 
 class StartupError(Exception):
@@ -80,28 +89,71 @@ def add_common_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--verbose", action="store_true", help="log messages of level INFO")
 
 
-def add_node_options(
-    parser: argparse.ArgumentParser, *, log_prefix: str, manual_start: bool = False
-) -> None:
-    """Add the options that determine the arguments of `Raft.open`.
-
-    With `manual_start`, the user can give `--id` instead of `--cluster`.
-    """
+def add_node_options(parser: argparse.ArgumentParser, *, log_prefix: str) -> None:
+    """Add the options that `start_node` uses."""
     parser.add_argument(
-        "--raft-addr", required=True, metavar="HOST:PORT", help="address for the other nodes"
+        "--http-addr", required=True, metavar="HOST:PORT", help="address of the HTTP API"
     )
+    parser.add_argument(
+        "--raft-addr", metavar="HOST:PORT",
+        help=f"address for the other nodes (default: the HTTP port plus {RAFT_PORT_OFFSET})",
+    )  # fmt: skip
     start = parser.add_mutually_exclusive_group(required=True)
     start.add_argument(
         "--cluster", metavar="HOST:PORT,...",
         help="raft addresses of all nodes; the same on each node and at every start",
     )  # fmt: skip
-    if manual_start:
-        start.add_argument(
-            "--id", type=int, metavar="N",
-            help="start with this node id, and wait for /init or /add-learner; add ids in "
-            "ascending order, and never reuse an id",
-        )  # fmt: skip
+    start.add_argument(
+        "--id", type=int, metavar="N",
+        help="start with this node id, and wait for /init or /add-learner; add ids in "
+        "ascending order, and never reuse an id",
+    )  # fmt: skip
     parser.add_argument(
         "--log-dir", metavar="DIR",
         help=f"directory of the log and the snapshots (default: {log_prefix}HOST-PORT)",
     )  # fmt: skip
+    parser.set_defaults(log_prefix=log_prefix)
+
+
+def default_raft_addr(http_addr: str) -> str:
+    """Return the Raft address of a node without --raft-addr. Raise ConfigError if there is none."""
+    address = Address.parse(http_addr)
+    port = address.port + RAFT_PORT_OFFSET
+    if port > MAX_PORT:
+        raise ConfigError(f"the default Raft port {port} is too high: give a Raft address, too")
+    return f"{address.host}:{port}"
+
+
+def raft_addr_of(arguments: argparse.Namespace) -> str:
+    return arguments.raft_addr or default_raft_addr(arguments.http_addr)
+
+
+@asynccontextmanager
+async def start_node(
+    machine: Machine, arguments: argparse.Namespace, config: Config
+) -> AsyncIterator[Raft[Machine]]:
+    """Run a node inside the block. A node with data resumes.
+
+    With --id, a new node waits for /init, or for /add-learner on a member. With --cluster, it joins
+    those nodes or creates a cluster with them.
+    """
+    raft_addr = raft_addr_of(arguments)
+    log_dir = arguments.log_dir or arguments.log_prefix + raft_addr.replace(":", "-")
+    if arguments.id is not None:
+        # A plain id would make each new node create a cluster at once.
+        node_id = ReservedId(arguments.id)
+        storage = LmdbStorage.create(log_dir, config)
+        async with Raft.bootstrap(node_id, raft_addr, storage, machine, config) as raft:
+            yield raft
+    else:
+        async with Raft.open(
+            machine,
+            address=raft_addr,
+            cluster=arguments.cluster,
+            data_dir=log_dir,
+            # The membership contains the names, so every node knows all HTTP addresses.
+            name=arguments.http_addr,
+            config=config,
+        ) as raft:
+            await raft.ready(timeout=START_SECONDS)
+            yield raft

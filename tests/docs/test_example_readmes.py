@@ -15,8 +15,9 @@ import aiohttp
 import pytest
 
 from examples.support.children import TOP
+from examples.support.program import RAFT_PORT_OFFSET, default_raft_addr
 from raftify.cli.main import main as raftify_cli
-from tests.support.ports import free_ports
+from tests.support.ports import free_port_pair, free_ports
 from tests.support.programs import program, read_until
 
 #: A part of the expected response to each curl command, in the order of the README.
@@ -43,10 +44,13 @@ def readme(example: str) -> str:
     """Return the README of an example, with free ports and each command on one line."""
     text = (TOP / "examples" / example / "README.md").read_text(encoding="utf-8")
     text = re.sub(r'\\\n +|\n +(?="price")', "", text)
-    written = sorted(set(re.findall(r"127\.0\.0\.1[:-](\d+)", text)))
-    for port, free in zip(written, free_ports(len(written)), strict=True):
-        text = re.sub(rf"(?<=127\.0\.0\.1[:-]){port}\b", str(free), text)
-    return text
+    port_pattern = re.compile(r"(?<=127\.0\.0\.1[:-])\d+")
+    free: dict[int, int] = {}
+    for port in sorted(map(int, port_pattern.findall(text))):
+        if port not in free:
+            # A node can derive its Raft port from its HTTP port.
+            free[port], free[port + RAFT_PORT_OFFSET] = free_port_pair(RAFT_PORT_OFFSET)
+    return port_pattern.sub(lambda match: str(free[int(match[0])]), text)
 
 
 @contextlib.asynccontextmanager
@@ -101,8 +105,15 @@ async def test_the_commands_work(
     async with three_nodes(text, example, tmp_path):
         for request, response in zip(requests, RESPONSES[example], strict=True):
             assert response in await run_curl(request)
+        for line in re.findall(r"^\.venv/bin/python (-m \S+\.client .*)$", text, re.MULTILINE):
+            async with program(*shlex.split(line)) as client:
+                await read_until(client, '"pear"')
+    for line in re.findall(r"^\.venv/bin/raftify-cli (serve .*)$", text, re.MULTILINE):
+        arguments = ["-m", "raftify.cli.main", *shlex.split(line)]
+        async with program(*arguments, cwd=tmp_path, PYTHONPATH=str(TOP)) as node:
+            await read_until(node, " serves ")
     monkeypatch.chdir(tmp_path)
-    for tool in re.findall(r"^\.venv/bin/raftify-cli (.*)$", text, re.MULTILINE):
+    for tool in re.findall(r"^\.venv/bin/raftify-cli (?!serve )(.*)$", text, re.MULTILINE):
         assert await asyncio.to_thread(raftify_cli, shlex.split(tool)) == 0
         assert capsys.readouterr().out
     for tool in re.findall(r"^\.venv/bin/python (-m \S+\.cli .*)$", text, re.MULTILINE):
@@ -152,7 +163,7 @@ async def test_the_repairs_of_kvstore_work(tmp_path: Path) -> None:
         async with program(*shlex.split(node), cwd=tmp_path, PYTHONPATH=str(TOP)) as process:
             await read_until(process, "serves HTTP")
             yield
-        address = re.findall(r"--raft-addr (\S+)", node)[0]
+        address = default_raft_addr(re.findall(r"--http-addr (\S+)", node)[0])
         shutil.rmtree(tmp_path / "logs" / f"kvstore-{address.replace(':', '-')}")
 
     async def fail(request: str, message: str) -> None:

@@ -140,6 +140,8 @@ BAD_BODIES: list[tuple[str, bytes, str]] = [
     ("/add-learner", b"[2]", "a node must have the form"),
     ("/add-learner", b'[0, "127.0.0.1:1"]', "node id"),
     ("/add-learner", b'[2, "127.0.0.1:1", "a:b"]', "a:b"),
+    ("/add-learner", b"[2, 7]", "must be a string"),
+    ("/add-learner", b'[2, "127.0.0.1:65000"]', "too high"),
     ("/change-membership", b"[]", "a list of node ids"),
     ("/change-membership", b"[1,true]", "node id"),
     ("/change-membership", b"[1,1]", "twice"),

@@ -48,6 +48,15 @@ def free_ports(count: int) -> list[int]:
     return [free_port() for _ in range(count)]
 
 
+def free_port_pair(distance: int) -> tuple[int, int]:
+    """Return two free ports, of which the second is higher by `distance`."""
+    for port in islice(_ports, _PORTS_PER_WORKER):
+        second = port + distance
+        if second in _RANGE and _is_free(port) and _is_free(second):
+            return port, second
+    raise RuntimeError(f"no two ports with the distance {distance} are free")
+
+
 def free_address() -> str:
     """Return a free address in the form host:port."""
     return f"127.0.0.1:{free_port()}"

@@ -1,0 +1,155 @@
+"""The HTTP routes that create and change a cluster, as in the examples of openraft."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from starlette.requests import Request
+from starlette.responses import JSONResponse, Response
+from starlette.routing import Route
+
+from examples.support.validation import (
+    bad_request,
+    parse_node_id,
+    parse_node_ids,
+    parse_peer,
+    parse_peers,
+    read_json,
+    timeout_of,
+)
+from raftify import Membership, Metrics, Peer, Peers, Raft
+from raftify.errors import ConfChangeRejected, NoLeader, RaftifyError
+
+
+class ClusterApi:
+    """The routes of one node. `raft_addr` and `http_addr` are the addresses of this node."""
+
+    def __init__(self, raft: Raft, raft_addr: str, http_addr: str) -> None:
+        self._raft = raft
+        self._this_node = Peer(raft.get_id(), raft_addr, metadata=http_addr.encode())
+
+    def routes(self) -> list[Route]:
+        return [
+            Route("/init", self.init, methods=["POST"]),
+            Route("/add-learner", self.add_learner, methods=["POST"]),
+            Route("/change-membership", self.change_membership, methods=["POST"]),
+            Route("/transfer-leader", self.transfer_leader, methods=["POST"]),
+            Route("/snapshot", self.snapshot, methods=["POST"]),
+            Route("/metrics", self.metrics),
+            Route("/list-nodes", self.list_nodes),
+        ]
+
+    async def init(self, request: Request) -> Response:
+        """Create a cluster of the nodes in the request, or of this node alone."""
+        peers = parse_peers(await read_json(request)) or Peers([self._this_node])
+        return membership_response(await self._raft.initialize(peers, timeout=timeout_of(request)))
+
+    async def add_learner(self, request: Request) -> Response:
+        """Add a node that receives the log and does not vote. Respond when it has caught up."""
+        peer = parse_peer(await read_json(request))
+        self.check_has_cluster()
+        membership = await self._raft.add_learner(
+            peer.node_id, peer.address, metadata=peer.metadata, timeout=timeout_of(request)
+        )
+        return membership_response(membership)
+
+    async def change_membership(self, request: Request) -> Response:
+        """Replace the set of voters."""
+        voters = parse_node_ids(await read_json(request))
+        self.check_has_cluster()
+        try:
+            membership = await self._raft.change_membership(voters, timeout=timeout_of(request))
+        except ConfChangeRejected:
+            self._check_members(voters)
+            raise
+        return membership_response(membership)
+
+    async def transfer_leader(self, request: Request) -> Response:
+        node_id = parse_node_id(await read_json(request))
+        self.check_has_cluster()
+        try:
+            await self._raft.transfer_leader(node_id, timeout=timeout_of(request))
+        except RaftifyError:
+            self._check_members({node_id})
+            raise
+        return JSONResponse({"current_leader": node_id})
+
+    def check_has_cluster(self) -> None:
+        """Fail at once if this node waits for /init or /add-learner.
+
+        The status is 503, so that a client tries another node.
+        """
+        if not self._raft.get_peers() and not self._raft.get_leader_id():
+            raise NoLeader(
+                "this node has no cluster yet: create one with /init on the first node, or add "
+                "this node with /add-learner on a member"
+            )
+
+    def _check_members(self, node_ids: set[int]) -> None:
+        """Respond with status 400 if a request failed because it contains unknown node ids."""
+        members = self._raft.get_peers()
+        unknown = sorted(node_ids - members.keys())
+        if members and unknown:
+            raise bad_request(f"nodes {unknown} are not members: add them with /add-learner first")
+
+    async def snapshot(self, request: Request) -> Response:
+        return JSONResponse({"index": await self._raft.make_snapshot(timeout=timeout_of(request))})
+
+    async def metrics(self, _request: Request) -> Response:
+        return metrics_response(self._raft.metrics())
+
+    async def list_nodes(self, _request: Request) -> Response:
+        return nodes_response(self._raft.metrics().membership)
+
+
+def http_addr(peer: Peer) -> str:
+    """Return the HTTP address of a member: its metadata after a manual start, else its name."""
+    return peer.metadata.decode(errors="replace") or peer.name
+
+
+def leader_http_addr(raft: Raft) -> str:
+    """Return the HTTP address of the leader, or "" if there is none."""
+    leader = raft.get_peers().get(raft.get_leader_id())
+    return http_addr(leader) if leader is not None else ""
+
+
+def membership_response(membership: Membership) -> Response:
+    conf = membership.conf_state
+    return JSONResponse({"voters": list(conf.voters), "learners": list(conf.learners)})
+
+
+def nodes_response(membership: Membership) -> Response:
+    voters = {*membership.conf_state.voters, *membership.conf_state.voters_outgoing}
+    nodes = {
+        str(node_id): {
+            "raft_addr": peer.address,
+            "http_addr": http_addr(peer),
+            "role": "voter" if node_id in voters else "learner",
+        }
+        for node_id, peer in membership.peers.items()
+    }
+    return JSONResponse(nodes)
+
+
+def metrics_response(metrics: Metrics) -> Response:
+    conf = metrics.membership.conf_state
+    values: dict[str, Any] = {
+        "id": metrics.node_id,
+        "running_state": metrics.running_state,
+        "state": metrics.role.name.lower(),
+        "current_term": metrics.term,
+        "vote": metrics.vote,
+        "current_leader": metrics.leader_id,
+        "last_log_index": metrics.last_index,
+        "committed": metrics.committed,
+        "last_applied": metrics.applied,
+        "snapshot": metrics.snapshot,
+        "compacted_index": metrics.compacted_index,
+        "membership": {
+            "voters": list(conf.voters),
+            "outgoing": list(conf.voters_outgoing),
+            "learners": sorted({*conf.learners, *conf.learners_next}),
+        },
+        "replication": {str(i): peer.matched for i, peer in metrics.peers.items()},
+    }
+    return JSONResponse(values)
