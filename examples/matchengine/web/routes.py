@@ -56,7 +56,6 @@ class MatchApi:
                 Route("/trades/stream", self.stream_trades),
                 Route("/symbols", self.get_symbols),
                 Route("/status", self.get_status),
-                Route("/snapshot", self.create_snapshot, methods=["POST"]),
             ],
             exception_handlers={
                 HTTPException: handle_http_exception,
@@ -97,22 +96,22 @@ class MatchApi:
     async def _query(self, kind: str, request: Request, key: str = "") -> Response:
         """Read from the state machine. Without ?local, wait until this node is up to date."""
         options = dict(request.query_params)
-        if options.pop("local", None) is None:
-            await self._raft.read_index()
-        return JSONResponse(run_query(self._raft.state_machine().engine, kind, key, options))
+        stale = options.pop("local", None) is not None
+        result = await self._raft.read(
+            lambda machine: run_query(machine.engine, kind, key, options), stale=stale
+        )
+        return JSONResponse(result)
 
     async def stream_trades(self, request: Request) -> Response:
         """Send new trades as they happen, or all trades starting with the number ?from."""
         options = dict(request.query_params)
         check_options(options, frozenset({"from", "symbol", "local"}))
-        if "local" not in options:
-            await self._raft.read_index()
         number = int_option(options, "from", 0, 1, MAX_NUMBER) or None
-        return self._streams.response(number, options.get("symbol"))
+        return await self._streams.response(number, options.get("symbol"), stale="local" in options)
 
     async def get_status(self, _request: Request) -> Response:
         metrics = self._raft.metrics()
-        engine = self._raft.state_machine().engine
+        counts = await self._raft.read(engine_counts, stale=True)
         return JSONResponse(
             {
                 "id": metrics.node_id,
@@ -121,15 +120,19 @@ class MatchApi:
                 "applied": metrics.applied,
                 "snapshot": metrics.snapshot,
                 "voters": list(metrics.membership.conf_state.voters),
-                "orders": engine.sequence,
-                "open_orders": engine.open_orders,
-                "trades": engine.trades.last,
-                "symbols": len(engine.books),
+                **counts,
             }
         )
 
-    async def create_snapshot(self, _request: Request) -> Response:
-        return JSONResponse({"index": await self._raft.make_snapshot()})
+
+def engine_counts(machine: MatchMachine) -> dict[str, int]:
+    engine = machine.engine
+    return {
+        "orders": engine.sequence,
+        "open_orders": engine.open_orders,
+        "trades": engine.trades.last,
+        "symbols": len(engine.books),
+    }
 
 
 def result_response(data: bytes) -> Response:

@@ -76,22 +76,21 @@ class TradeStreams:
         self._is_closing = True
         self._notify()
 
-    def response(self, number: int | None, symbol: str | None = None) -> Response:
+    async def response(self, number: int | None, symbol: str | None, *, stale: bool) -> Response:
         """Return a response with all trades from `number` on, or only new trades if it is None.
 
         If `symbol` is set, other symbols are omitted. The last line of the stream is
         `{"end": "Behind" or "Stopping", "next": number to continue with, "message": ...}`.
+        Unless `stale` is set, the node first catches up with the leader.
 
         Raises:
             NotFound: trade `number` is no longer available.
             TooManyStreams: the maximum number of streams is open.
         """
-        history = self._history()
-        number = history.last + 1 if number is None else number
-        if number < history.first:
-            raise NotFound(
-                f"trade {number} is no longer available; the oldest trade is {history.first}"
-            )
+        first, last = await self._raft.read(_first_and_last, stale=stale)
+        number = last + 1 if number is None else number
+        if number < first:
+            raise NotFound(f"trade {number} is no longer available; the oldest trade is {first}")
         if self._open >= self._max_streams:
             raise TooManyStreams(f"this node has the maximum number of {self._open} streams")
         return _Stream(self._lines(number, symbol), self._counted())
@@ -117,6 +116,7 @@ class TradeStreams:
         yield _last_line("Stopping", number, "this node is stopping: continue at another node")
 
     def _history(self) -> TradeHistory:
+        # `apply` runs on this event loop, so the history does not change before the next `await`.
         # Do not cache the engine: restoring a snapshot replaces it.
         return self._raft.state_machine().engine.trades
 
@@ -160,6 +160,11 @@ class _Stream(StreamingResponse):
         with self._counted:
             async with aclosing(self._lines):
                 await super().__call__(scope, receive, send)
+
+
+def _first_and_last(machine: MatchMachine) -> tuple[int, int]:
+    trades = machine.engine.trades
+    return trades.first, trades.last
 
 
 def _trade_line(trade: Trade) -> bytes:
