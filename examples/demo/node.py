@@ -46,8 +46,7 @@ async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
 
         async def counts() -> dict[str, int]:
             # Linearizable: the result includes all writes acknowledged before the call.
-            await raft.read_index()
-            return raft.state_machine().counts
+            return await raft.read(lambda counter: dict(counter.counts))
 
         await serve_commands({"state": state, "propose": propose, "counts": counts})
 
