@@ -70,7 +70,7 @@ class SqliteCounters(StreamingStateMachine):
     # The leader refuses all other proposals, so `apply` receives only valid commands.
     entry_type = Command
 
-    def __init__(self, path: Path | str = ":memory:") -> None:
+    def __init__(self, path: Path | str) -> None:
         self._path = path
         if path != ":memory:":
             Path(path).parent.mkdir(0o700, parents=True, exist_ok=True)
@@ -143,7 +143,7 @@ class SqliteCounters(StreamingStateMachine):
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        machine = cls()
+        machine = cls(":memory:")
         with machine._database as database:
             database.executemany("INSERT INTO counters VALUES (?, ?)", json.loads(data).items())
         return machine

@@ -4,7 +4,6 @@ import asyncio
 import json
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
-from urllib.parse import quote, unquote
 
 from raftify import AbstractLogEntry, AbstractStateMachine, LmdbStorage, Raft, create_client
 
@@ -16,16 +15,10 @@ class SetCommand(AbstractLogEntry):
     key: str
     value: str
 
-    def encode(self) -> bytes:
-        return f"{quote(self.key)}={self.value}".encode()  # a key can contain "="
-
-    @classmethod
-    def decode(cls, data: bytes) -> "SetCommand":
-        key, _, value = data.decode(errors="replace").partition("=")  # accepts any bytes
-        return cls(unquote(key), value)
-
 
 class HashStore(AbstractStateMachine):
+    entry_type = SetCommand  # the leader refuses all other proposals
+
     def __init__(self) -> None:
         self.values: dict[str, str] = {}
 
@@ -60,7 +53,7 @@ async def main() -> None:
             print("before:", await client.query(b"fruit"))
             await client.propose(SetCommand("fruit", "pear"))
         await raft.propose(SetCommand("color", "green"))  # on any node
-        print("node 3:", raft.state_machine().values)
+        print("node 3:", await raft.read(lambda store: dict(store.values)))
 
 
 if __name__ == "__main__":

@@ -6,7 +6,7 @@ import ast
 import inspect
 import re
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from random import Random
 from typing import Any
@@ -33,6 +33,7 @@ FORMS = [
     b'{"Set":{"key":%s,"value":"v"}}', b'{"Append":{"key":"k","value":%s}}',
     b'{"Delete":{"key":"k"},"session":1,"seq":%s}', b'{"Open":%s,"Open":{}}',
     b'{"SetCommand":{"key":"k","value":%s}}', b'{"Increment":{"name":%s}}',
+    b'{"Add":{"amount":%s}}',
 ]  # fmt: skip
 VALID = [
     b'{"Open":{}}',
@@ -64,6 +65,10 @@ def documented() -> Iterator[Any]:
                     yield pytest.param(names[node.name], id=f"{page.stem}-{node.name}")
 
 
+def sqlite_counters() -> SqliteCounters:
+    return SqliteCounters(":memory:")
+
+
 async def result_of(call: Any) -> Any:
     return await call if inspect.isawaitable(call) else call
 
@@ -79,10 +84,10 @@ async def apply(machine: AbstractStateMachine, data: bytes) -> object:
 
 @pytest.mark.filterwarnings("ignore:unclosed database:ResourceWarning")
 @pytest.mark.parametrize(
-    "make", [*documented(), WriteCounter, KvStore, MatchMachine, HashStore, SqliteCounters]
+    "make", [*documented(), WriteCounter, KvStore, MatchMachine, HashStore, sqlite_counters]
 )
 async def test_any_bytes_have_the_same_effect_on_all_replicas(
-    make: type[AbstractStateMachine],
+    make: Callable[[], AbstractStateMachine],
 ) -> None:
     first, second, accepted, restored = make(), make(), make(), make()
     results = [await apply(first, data) for data in entries()]

@@ -28,7 +28,7 @@ def test_the_second_start_continues_with_the_data(
         assert done.stdout == f"before: {before!r}\nnode 3: {{'fruit': 'pear', 'color': 'green'}}\n"
     assert main(["describe", "logs", str(tmp_path / "logs/1")]) == 0
     logs = capsys.readouterr().out
-    assert (logs.count("fruit=pear"), logs.count("color=green")) == (2, 2)
+    assert (logs.count('"key":"fruit"'), logs.count('"key":"color"')) == (2, 2), logs
     assert main(["describe", "metadata", str(tmp_path / "logs/3")]) == 0
     metadata = capsys.readouterr().out
     assert all(address in metadata for address in re.findall(r"127\.0\.0\.1:\d+", code))

@@ -521,7 +521,7 @@ class RaftServiceClient(MembershipChanges):
     async def read_index(self, *, timeout: float | None = None) -> int:
         """Return the leader's commit index after a quorum has confirmed the leader.
 
-        A node that has applied this index can answer a linearizable read from its state machine.
+        A node that has applied this index has all earlier writes. To read the state, use `query`.
         """
         return await self._on_leader(
             lambda node, remaining: node.read_index(timeout=remaining), timeout, repeatable=True

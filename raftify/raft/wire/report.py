@@ -112,7 +112,7 @@ class Metrics:
         peers: on the leader, the other members; empty on other nodes.
         last_quorum_contact_seconds: on the leader, the time since it had contact with a quorum in
             this term. None on other nodes, and before the first contact. It is for monitoring only:
-            messages need time to arrive. For a linearizable read, use `Raft.read_index`.
+            messages need time to arrive. For a linearizable read, use `Raft.read`.
         failure: the error that stopped the node, or "".
         problems: conditions that need an operator, such as a missing leader, unreachable members,
             a blocked event loop or the `problems` of the state machine. It also has warnings, with

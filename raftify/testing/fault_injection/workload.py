@@ -16,7 +16,7 @@ class Workload(ABC):
     """Defines the state machine, the operations of the clients, and the models of their results.
 
     An operation can be any value that the `Model` of its history accepts as input. Clients propose
-    a write as the bytes that `encode` returns. A read inspects a state machine after `read_index`.
+    a write as the bytes that `encode` returns. A read inspects a state machine in `Raft.read`.
     """
 
     #: Some nodes reject larger proposals, which tests this limit. Most proposals must be smaller.
