@@ -233,7 +233,7 @@ class ServiceHost:
             return ProposalDropped(f"{self._state.label} is starting, and has no service yet")
         return UnsupportedCommand(
             f"the program of {self._state.label} has no service for this call: it runs a plain "
-            "state machine. Check the addresses, or call `ServiceCalls.serve` there"
+            "state machine. Check the addresses, or call `raft.extension.serve` there"
         )
 
     def _failure(self, method: str, kind: type[RaftifyError], error: Exception) -> RaftifyError:
