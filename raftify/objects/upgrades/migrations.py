@@ -15,7 +15,7 @@ Invariants:
   unless it has `shrinks=True`. Otherwise two old keys that become one new key would lose a record
   without an error. A record that is stored in two tables counts once.
 - A replaced field loses all its data only if `drops` names it. No method uses it before its own.
-- A method cannot look for old records in the table that it replaces; see `_Replacement`.
+- A method reads the table that it replaces only with `reads_converted=True`.
 - If its source stays, a method that changes its record is refused, because no pass stores that.
 - Each failure is logged with its stack. The refusal has the class of an exception and its place,
   but not its text, which can contain the values of a record.
@@ -40,7 +40,7 @@ from raftify.objects.state.context import Interrupted
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.tables.table import Table
 from raftify.objects.state.transaction import StateTransaction
-from raftify.objects.store.records import MAX_KEY_BYTES, Changes
+from raftify.objects.store.records import Changes
 from raftify.objects.upgrades.outside_state import OutsideState
 from raftify.objects.upgrades.passes import Pass, StepWork
 from raftify.objects.values.forms.basic import pack
@@ -61,7 +61,7 @@ def _step(self: Any) -> None:
 
 
 class _Replacement(Table[Any, Any]):
-    """The table that replaces the source of the running method. It records how it is read.
+    """The table that replaces the source of the running method. It notices a read of other records.
 
     It lacks the records that are not converted yet. So `self.staff.get(person.manager)` would
     silently miss a manager with a higher key, although SQL finds that row.
@@ -69,22 +69,36 @@ class _Replacement(Table[Any, Any]):
 
     def __init__(self, transaction: _Transaction, field: Field) -> None:
         super().__init__(transaction, field)
-        self.missed_keys: list[object] = []
-        self.was_scanned = False
+        self._transaction = transaction
 
-    def __contains__(self, key: object, /) -> bool:
-        exists = super().__contains__(key)
-        if not exists:
-            self.missed_keys.append(key)
-        return exists
+    def _note_read(self) -> None:
+        if not self._transaction.is_converting:
+            return  # the pass counts the records itself
+        self._transaction.misuse = (
+            f"it reads `{self._field.name}`, which begins empty in this migration. To read old "
+            "records, copy them to a second table in an earlier migration. To read those that the "
+            "method has stored, pass `reads_converted=True` to `each`"
+        )
+
+    def __setitem__(self, key: Any, value: Any, /) -> None:
+        super().__setitem__(key, value)
+        self._transaction.own_keys.add(key)
 
     def __getitem__(self, key: Any, /) -> Any:
-        if key not in self:
-            raise KeyError(key)
+        if key not in self._transaction.own_keys:
+            self._note_read()
         return super().__getitem__(key)
 
+    def __contains__(self, key: object, /) -> bool:
+        self._note_read()
+        return super().__contains__(key)
+
+    def __len__(self) -> int:
+        self._note_read()
+        return super().__len__()
+
     def _walk(self, low: bytes, high: bytes, *, reverse: bool) -> Iterator[tuple[bytes, bytes]]:
-        self.was_scanned = True
+        self._note_read()
         return super()._walk(low, high, reverse=reverse)
 
 
@@ -99,7 +113,10 @@ class _Transaction(StateTransaction):
         self.added: list[int] | None = None
         #: Why the code of the method refuses the upgrade, although it may have raised no error.
         self.misuse = ""
-        self.replacement: _Replacement | None = None
+        #: True while the method runs for one record.
+        self.is_converting = False
+        #: The keys that this call has stored in a `_Replacement`. It can read them again.
+        self.own_keys: set[object] = set()
         self._owner = owner
 
     def convert(self) -> None:
@@ -116,10 +133,9 @@ class _Transaction(StateTransaction):
         return super().load(name)
 
     def _new_table(self, field: Field) -> Table[Any, Any]:
-        if field.stored_name != self._owner.replaced:
-            return super()._new_table(field)
-        self.replacement = _Replacement(self, field)
-        return self.replacement
+        if field.stored_name == self._owner.replaced and not self._owner.reads_converted:
+            return _Replacement(self, field)
+        return super()._new_table(field)
 
     def error(self, reason: str) -> RaftifyError:
         return CommandFailed(reason)
@@ -138,7 +154,8 @@ class RunMigration(Pass):
     Attributes:
         is_source_converted: an earlier migration of the plan can have written the source.
         replaced: the stored name of the source if the migration declares it again, or "".
-        later_sources: those of the methods of the same migration that run after this one.
+        reads_converted: the option of `each`.
+        later_sources: `replaced` of the methods of the same migration that run after this one.
     """
 
     def __init__(
@@ -154,6 +171,7 @@ class RunMigration(Pass):
         self.function = function
         self.is_source_converted = False
         self.replaced = ""
+        self.reads_converted = False
         self.later_sources: set[str] = set()
         self._kind = kind
         self._definition = copy.copy(definition_of(kind))
@@ -268,6 +286,7 @@ class RunEach(RunMigration):
         same = [field.name for field in fields if field.stored_name == method.source]
         self._targets = same or [field.name for field in fields]
         self.replaced = method.source if same else ""
+        self.reads_converted = method.reads_converted
         self._keeps_source = kind._raftify_keeps(method.source)
         drops_a_part = any(path.startswith(f"{method.source}.") for path in kind._raftify_drops)
         self._is_counted = (drops_a_part or not self._keeps_source) and not method.shrinks
@@ -309,8 +328,10 @@ class RunEach(RunMigration):
         size = self._total_size(transaction) if self._is_counted else 0
         for key, value in self._items(transaction):
             transaction.key = key
+            transaction.own_keys.clear()
+            transaction.is_converting = True
             convert(key, value)
-            self._check_lookups(transaction)
+            transaction.is_converting = False
             if self._is_counted and not work.position.without_record:
                 earlier_size = size
                 size = self._total_size(transaction)
@@ -320,34 +341,6 @@ class RunEach(RunMigration):
             transaction.added = [*map(sub, self._sizes(transaction), work.position.target_sizes)]
         if work.next_key is None and work.count and self._needs_data:
             self._check_replacement(transaction)
-
-    def _check_lookups(self, transaction: _Transaction) -> None:
-        """Refuse a call that has looked for another old record in the table that it replaces."""
-        table = transaction.replacement
-        if table is None or not (table.missed_keys or table.was_scanned):
-            return
-        # A call that stores the missed key has only tested for a duplicate.
-        absent = [key for key in table.missed_keys.copy() if key not in table]
-        table.missed_keys.clear()
-        if table.was_scanned or any(self._is_other_old_key(transaction, key) for key in absent):
-            transaction.misuse = (
-                f"it reads other records of `{self.replaced}`, which begins empty in this "
-                "migration. Copy the values that it needs to a second table in an earlier "
-                "migration, and read them there"
-            )
-
-    def _is_other_old_key(self, transaction: _Transaction, key: object) -> bool:
-        if key == transaction.key:
-            return False
-        if self._types.keys is None:
-            return key in self._plain_value(transaction)
-        try:
-            packed = self.source + self._types.keys.pack(key)
-        except TypeError:  # the old keys have another type
-            return False
-        return (
-            len(packed) <= MAX_KEY_BYTES and transaction.get(transaction.view, packed) is not None
-        )
 
     def _check_replacement(self, transaction: _Transaction) -> None:
         """Refuse a method that has got data, but has left the field that replaces it empty."""

@@ -198,7 +198,10 @@ def test_a_lookup_in_a_table_that_is_converted_later_is_refused() -> None:
     check_refused(Join, "before this one", known=Numbers)
 
 
-@pytest.mark.parametrize("find", [contains, Table.get, lambda table, key: key in list(table)])
+@pytest.mark.parametrize(
+    "find",
+    [contains, Table.get, lambda table, key: key in iter(table), lambda table, _: len(table)],
+)
 def test_a_lookup_of_an_old_record_in_its_replacement_is_refused(find: Any) -> None:
     class SelfJoin(Migration, version=2):
         orders: Orders
@@ -207,14 +210,26 @@ def test_a_lookup_of_an_old_record_in_its_replacement_is_refused(find: Any) -> N
         def convert(self, key: int, order: Order) -> None:
             self.orders[key] = replace(order, total=1 if find(self.orders, key + 1) else 0)
 
-    check_refused(SelfJoin, "reads other records")
+    check_refused(SelfJoin, "reads_converted")
+
+
+def test_a_method_can_change_the_record_that_it_has_just_stored() -> None:
+    class Update(Migration, version=2):
+        orders: Orders
+
+        @each("orders")
+        def convert(self, key: int, order: Order) -> None:
+            self.orders[key] = order
+            self.orders[key].total += 1
+
+    check(Update, "UPDATE orders SET total = total + 1")
 
 
 def test_a_method_can_merge_records_under_a_key_of_the_old_table() -> None:
     class Sums(Migration, version=2):
         orders: Numbers
 
-        @each("orders", shrinks=True)
+        @each("orders", shrinks=True, reads_converted=True)
         def add(self, key: int, order: Order) -> None:
             self.orders[order.user + 1] = self.orders.get(order.user + 1, 0) + order.total
 

@@ -62,6 +62,7 @@ class SourceMethod(NamedTuple):
     source: str
     shrinks: bool
     is_optional: bool
+    reads_converted: bool
 
     @property
     def takes_key(self) -> bool:
@@ -174,7 +175,9 @@ class Migration(State):
         """Override this for work that runs once, as one transaction, after the other methods."""
 
 
-def each(source: str, /, *, shrinks: bool = False, optional: bool = False) -> Callable[[F], F]:
+def each(
+    source: str, /, *, shrinks: bool = False, optional: bool = False, reads_converted: bool = False
+) -> Callable[[F], F]:
     """Mark a method of a `Migration` that reads the data of a stored field, its source.
 
     The method gets each key and value of a `Table` or a dict. With only one parameter, it gets the
@@ -195,6 +198,9 @@ def each(source: str, /, *, shrinks: bool = False, optional: bool = False) -> Ca
             migration must also name the source in `drops`.
         optional: a site that has never had the source skips the method. Otherwise it refuses the
             upgrade, because the name can be wrong.
+        reads_converted: the method may read other records of the table that replaces its source,
+            for example to merge duplicates. Unlike SQL, it finds only those that it has stored. So
+            without this option, such a read refuses the upgrade.
 
     Raises:
         ConfigError: an argument or the method is invalid.
@@ -205,6 +211,7 @@ def each(source: str, /, *, shrinks: bool = False, optional: bool = False) -> Ca
         )
     check_bool("shrinks", shrinks)
     check_bool("optional", optional)
+    check_bool("reads_converted", reads_converted)
 
     def mark(function: F) -> F:
         parameters = _check_method(function, "@each", "a key and a value, or one value", (1, 2))
@@ -212,7 +219,7 @@ def each(source: str, /, *, shrinks: bool = False, optional: bool = False) -> Ca
             raise ConfigError(f"`{missing[0]}` of {function.__qualname__} needs a type hint")
         if "_raftify_each" in vars(function):
             raise ConfigError(f"{function.__qualname__} can have only one @each")
-        method = SourceMethod(function, parameters, source, shrinks, optional)
+        method = SourceMethod(function, parameters, source, shrinks, optional, reads_converted)
         vars(function)["_raftify_each"] = method
         return function
 
