@@ -36,7 +36,13 @@ from fastapi import FastAPI, Request
 from fastapi.responses import JSONResponse
 
 from raftify import AbstractLogEntry, BinaryWriter, Raft, StreamingStateMachine
-from raftify.errors import OutcomeUnknown, Rejected
+from raftify.errors import (
+    OutcomeUnknown,
+    ProposalTooLarge,
+    Rejected,
+    RejectEntry,
+    UnsupportedCommand,
+)
 
 logger = logging.getLogger("counters")
 
@@ -185,7 +191,9 @@ def create_app(raft: Raft[SqliteCounters], timer_seconds: float) -> FastAPI:
 
     @app.exception_handler(Rejected)
     async def had_no_effect(_request: Request, error: Rejected) -> JSONResponse:
-        return JSONResponse({"detail": str(error)}, HTTPStatus.SERVICE_UNAVAILABLE)
+        is_invalid = isinstance(error, RejectEntry | UnsupportedCommand | ProposalTooLarge)
+        status = HTTPStatus.BAD_REQUEST if is_invalid else HTTPStatus.SERVICE_UNAVAILABLE
+        return JSONResponse({"detail": str(error)}, status)
 
     @app.exception_handler(OutcomeUnknown)
     async def may_take_effect(_request: Request, error: OutcomeUnknown) -> JSONResponse:

@@ -54,15 +54,15 @@ async def errors_as_json(
 def http_status(error: errors.RaftifyError) -> HTTPStatus:
     """Return the status for an error. It shows the client whether it can retry."""
     match error:
-        case errors.ConfigError():
+        case errors.ConfigError() | errors.UnsupportedCommand():
             return HTTPStatus.BAD_REQUEST
         case errors.ProposalTooLarge():
             return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
         case errors.RejectEntry() | errors.ConfChangeRejected() | errors.TransferRejected():
             return HTTPStatus.CONFLICT
-        case errors.OutcomeUnknown():  # the request may still take effect
+        case errors.OutcomeUnknown() | errors.NodeStopped():  # the request may still take effect
             return HTTPStatus.GATEWAY_TIMEOUT
-        case errors.Rejected() | errors.NodeStopped():  # the request had no effect
+        case errors.Rejected():  # the request had no effect
             return HTTPStatus.SERVICE_UNAVAILABLE
         case _:
             return HTTPStatus.INTERNAL_SERVER_ERROR

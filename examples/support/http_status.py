@@ -37,7 +37,7 @@ _STATUS: Final[tuple[tuple[type[RaftifyError], HTTPStatus], ...]] = (
     (OutcomeUnknown, HTTPStatus.GATEWAY_TIMEOUT),
     # The request had no effect. The client can retry.
     (Rejected, HTTPStatus.SERVICE_UNAVAILABLE),
-    (NodeStopped, HTTPStatus.SERVICE_UNAVAILABLE),
+    (NodeStopped, HTTPStatus.GATEWAY_TIMEOUT),  # the request may have taken effect
     (PeerUnreachable, HTTPStatus.SERVICE_UNAVAILABLE),
     (SnapshotTemporarilyUnavailable, HTTPStatus.SERVICE_UNAVAILABLE),
     (RaftifyError, HTTPStatus.INTERNAL_SERVER_ERROR),

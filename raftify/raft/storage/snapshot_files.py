@@ -44,6 +44,8 @@ if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 FINISHED_SUFFIX: Final = ".snapshot"
+#: Begins the file id of a snapshot with the state before the first entry.
+FIRST_ID: Final = "first"
 UNFINISHED_SUFFIX: Final = ".tmp"
 
 #: An unused finished file is deleted when more than this number of other snapshots were stored

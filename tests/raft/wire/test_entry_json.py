@@ -68,3 +68,31 @@ def test_other_data_is_refused(data: bytes) -> None:
 def test_an_entry_without_a_json_form_is_refused(entry: AbstractLogEntry) -> None:
     with pytest.raises(ConfigError):
         entry.encode()
+
+
+class Corner(Point):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(list[Any], [b"\xff"]), (dict, {1: 2}), (str, b"hi"), (Point, Corner()), (Any, float("inf"))],
+)
+def test_a_value_that_would_change_is_refused(kind: type, value: object) -> None:
+    with pytest.raises(ConfigError, match="`value`"):
+        release(("value", kind))("a", value).encode()
+
+
+def test_the_limit_for_nesting_does_not_depend_on_the_stack() -> None:
+    with pytest.raises(ValueError, match="nested"):
+        release(("v", Any)).decode(b'{"Set":{"key":"a","v":%b}}' % (b"[" * 70 + b"]" * 70))
+
+
+def test_two_classes_with_one_name_are_not_confused() -> None:
+    class Command(AbstractLogEntry):
+        pass
+
+    one, other = release(base=Command), release(base=Command)
+    other.__qualname__ = "Orders.Set"
+    with pytest.raises(ValueError, match="same name"):
+        Command.decode(one("a").encode())

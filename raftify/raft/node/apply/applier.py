@@ -311,8 +311,8 @@ class Applier:
             raise StateMachineError(
                 f"{error}. This entry of term {entries[error.index - low].term} is committed and "
                 "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "
-                "it; otherwise correct the cause on this machine. Then start the stopped nodes "
-                "with their existing data",
+                "it; otherwise correct the cause on this machine, such as an old release. Then "
+                "start the stopped nodes with their existing data",
                 index=error.index,
             ) from error.__cause__
         if start is not None:

@@ -74,6 +74,7 @@ from raftify.raft.node.snapshots.turns import SnapshotTurns
 from raftify.raft.peers import Membership, fingerprint
 from raftify.raft.storage.history.log_archive import LogArchive
 from raftify.raft.storage.interface import StableStorage
+from raftify.raft.storage.snapshot_files import FIRST_ID
 from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
 
 #: Seconds between a failed automatic snapshot, for example on a full disk, and the next attempt.
@@ -409,7 +410,7 @@ class SnapshotManager:
         The applier waits for this call, so each later start can undo the entries with `restore`.
         An exception stops the node.
         """
-        written = await self._write(lambda: first.metadata)
+        written = await self._write(lambda: first.metadata, f"{FIRST_ID}{self._state.node_id}")
         if written is None:
             raise InvariantViolation("the first state cannot be saved")
         # These times say nothing about a state that has grown.
@@ -420,14 +421,14 @@ class SnapshotManager:
         await self._save(snapshot, first, membership.index)
 
     async def _write(
-        self, get_metadata: Callable[[], SnapshotMetadata | None]
+        self, get_metadata: Callable[[], SnapshotMetadata | None], file_id: str = ""
     ) -> tuple[SnapshotMetadata, tuple[str, int, int]] | None:
         """Write the state to a new file. Return the metadata and the result of `finish`."""
         sinks: list[SnapshotSink] = []
         try:
             # Creating the file may block. The thread stores the sink in the list, so that the file
             # is removed even if this task is cancelled meanwhile.
-            await self._writer.run(lambda: sinks.append(self._quota.create_snapshot_sink()))
+            await self._writer.run(lambda: sinks.append(self._quota.create_snapshot_sink(file_id)))
             metadata = await self._runner.snapshot(get_metadata, sinks[0])
             return None if metadata is None else (metadata, await self._writer.run(sinks[0].finish))
         finally:

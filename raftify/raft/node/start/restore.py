@@ -56,7 +56,7 @@ from raftify.raft.storage.log_state import (
 from raftify.raft.storage.records.directory import SNAPSHOT_DIRECTORY, restored_directory
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.raft.storage.restart_files import DIVERGED_FILE, STOP_SUFFIX, checksum_in_name
-from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX, name_of
+from raftify.raft.storage.snapshot_files import FINISHED_SUFFIX, FIRST_ID, name_of
 from raftify.raft.wire.records import SnapshotDescriptor
 
 _COPY_BYTES: Final = 1 << 20
@@ -199,13 +199,15 @@ def _find_snapshot(path: Path) -> Path:
         for directory in (path, path / SNAPSHOT_DIRECTORY)
         for file in sorted(directory.glob("*"))
         if file.suffix in (FINISHED_SUFFIX, STOP_SUFFIX) and file.is_file()
+        if not file.name.startswith(FIRST_ID)  # it has none of the writes
     ]
     if len(found) == 1:
         return found[0]
     if not found:
         raise ConfigError(
             f"bootstrap_from_snapshot: {path} is neither a file nor a directory with a file "
-            f"'*{FINISHED_SUFFIX}' or '*{STOP_SUFFIX}'"
+            f"'*{FINISHED_SUFFIX}' or '*{STOP_SUFFIX}' that has any entry. If it has a log, use "
+            "`raftify-cli recover`"
         )
     files = (f"{file} (modified {time.ctime(file.stat().st_mtime)})" for file in found)
     raise ConfigError(

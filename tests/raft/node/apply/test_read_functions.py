@@ -99,6 +99,10 @@ async def test_an_exception_reaches_only_the_caller(cluster: SimulatedCluster[Ta
     with pytest.raises(TimeoutError) as raised:
         await raft.read(fail)
     assert raised.value is error
+    with pytest.raises(ConfigError):
+        await raft.read(lambda tally: tally.counts.items())
+    with pytest.raises(ConfigError):
+        await raft.read(lambda tally: (text for text in tally.order))
     await raft.propose(b"a")
     assert await raft.read(order) == ["a"]
 

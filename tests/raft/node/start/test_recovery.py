@@ -75,9 +75,12 @@ async def test_the_snapshot_of_a_clean_stop_can_be_used(tmp_path: Path) -> None:
         old = await cluster.bootstrap()
         await old.raft.propose(b"a")
     async with LocalCluster(tmp_path / "new") as cluster:
-        (file,) = old.log_dir.rglob("*.stop")
-        node = cluster.start(7, free_address(), bootstrap_from_snapshot=file)
+        node = cluster.start(7, free_address(), bootstrap_from_snapshot=old.log_dir)
         assert await node.raft.propose(b"a") == b"a:2"
+        (file,) = old.log_dir.rglob("*.stop")
+        file.unlink()  # as after a crash; the first snapshot would lose all writes
+        with pytest.raises(ConfigError, match="recover"):
+            cluster.start(8, free_address(), bootstrap_from_snapshot=old.log_dir)
 
 
 @pytest.mark.slow
