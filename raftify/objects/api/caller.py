@@ -490,7 +490,7 @@ class StateCaller(Generic[S]):
     async def _request(self, data: bytes, timeout: float) -> bytes:
         """Send a request without a session to the leader."""
         target = self._connected()[0]
-        sender = target.extension if isinstance(target, Raft) else target
+        sender: Any = getattr(target, "extension", target)  # a client has the method itself
         try:
             return await sender.request(data, timeout=timeout)
         except LocalApplyPending as error:  # a worker does not read the state of its node

@@ -540,6 +540,8 @@ class _OnLoop:
 
     def __getattr__(self, name: str) -> Any:
         value = getattr(self._target, name)
+        if name == "extension":
+            return _OnLoop(value, self._loop)
         if not inspect.ismethod(value) or threading.current_thread() is self._loop.thread:
             return value
         call = self._await if inspect.iscoroutinefunction(value) else self._call

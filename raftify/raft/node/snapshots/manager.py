@@ -48,6 +48,7 @@ import contextlib
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -386,7 +387,9 @@ class SnapshotManager:
             return latest
         start = asyncio.get_running_loop().time()
         memberships: list[Membership] = []
-        written = await self._write(lambda: self._get_metadata(memberships))
+        written = await self._write(
+            self._quota.create_snapshot_sink, lambda: self._get_metadata(memberships)
+        )
         if written is None:
             return None
         metadata, file = written
@@ -410,7 +413,11 @@ class SnapshotManager:
         The applier waits for this call, so each later start can undo the entries with `restore`.
         An exception stops the node.
         """
-        written = await self._write(lambda: first.metadata, f"{FIRST_ID}{self._state.node_id}")
+        # The quota does not apply, because the node cannot run without this snapshot.
+        create_sink = partial(
+            self._storage.create_snapshot_sink, f"{FIRST_ID}{self._state.node_id}"
+        )
+        written = await self._write(create_sink, lambda: first.metadata)
         if written is None:
             raise InvariantViolation("the first state cannot be saved")
         # These times say nothing about a state that has grown.
@@ -421,14 +428,16 @@ class SnapshotManager:
         await self._save(snapshot, first, membership.index)
 
     async def _write(
-        self, get_metadata: Callable[[], SnapshotMetadata | None], file_id: str = ""
+        self,
+        create_sink: Callable[[], SnapshotSink],
+        get_metadata: Callable[[], SnapshotMetadata | None],
     ) -> tuple[SnapshotMetadata, tuple[str, int, int]] | None:
         """Write the state to a new file. Return the metadata and the result of `finish`."""
         sinks: list[SnapshotSink] = []
         try:
             # Creating the file may block. The thread stores the sink in the list, so that the file
             # is removed even if this task is cancelled meanwhile.
-            await self._writer.run(lambda: sinks.append(self._quota.create_snapshot_sink(file_id)))
+            await self._writer.run(lambda: sinks.append(create_sink()))
             metadata = await self._runner.snapshot(get_metadata, sinks[0])
             return None if metadata is None else (metadata, await self._writer.run(sinks[0].finish))
         finally:

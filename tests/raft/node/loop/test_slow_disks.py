@@ -129,7 +129,7 @@ async def test_a_cluster_is_created_and_joined(cluster: SimulatedCluster[Journal
     *first, late = machines = add_machines(cluster, "ABCD", known="ABC")
     for machine in machines:
         machine.disk_latency = 2.0
-    await start(*first, timeout=30)
+    await start(*first, timeout=45)  # each node also saves its first snapshot
     set_known([late], machines)
     await start(late, timeout=40)
     assert len(voters(late)) == 4

@@ -252,7 +252,7 @@ async def test_an_outdated_member_answers_a_newer_id_at_the_address_of_a_learner
     leader = next(member for member in members if member.leads)
     outdated = next(member for member in members if member is not leader)
     machine.start()
-    machine.stall(disk=False)
+    await stall_after_start(machine)
     await wait_for_learner(*members)
     await outdated.stop()
     machine.wipe()
