@@ -257,11 +257,6 @@ def _view_proposal(data: bytes, preview_bytes: int | None, decoders: Decoders) -
     data = inner
     content = bytes_content(data)
     decoded = decoders.entry(data)
-    if decoded is None and data.startswith(b"coordination/"):
-        from raftify.coordination.store import protocol  # noqa: PLC0415 - it delays the start
-
-        if text := protocol.entry_text(data):
-            return EntryView("normal", text, {**content, "entry": text})
     if decoded is None and (text := decoders.transactions(data, preview_bytes)):
         return EntryView("normal", text, {**content, "entry": text})
     if decoded is None:

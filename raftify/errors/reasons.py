@@ -24,8 +24,6 @@ class ErrorReason(StrEnum):
     #: OutcomeUnknown: a leader has added the new voters of a change as learners, and could not
     #: execute the rest. The caller sends the change again, usually to the next leader.
     CHANGE_INTERRUPTED = "change interrupted"
-    #: The node runs the coordination service, and the request is for another state machine.
-    COORDINATION_SERVICE = "coordination service"
     #: UnsupportedCommand: no release of the cluster's `State` class runs on a majority.
     MIXED_RELEASES = "mixed releases"
     #: PeerRejected: the node runs another program than the client requires.

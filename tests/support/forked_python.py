@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 PYTHON: tuple[str, ...] = (sys.executable, "-X", "forked")
 
 _IMPORTED = (
-    "aiohttp.web", "cryptography.x509", "raftify.cli.main", "raftify.coordination.start",
+    "aiohttp.web", "cryptography.x509", "raftify.cli.main",
     "raftify.objects.api.client", "raftify.objects.api.node", "rich.console", "rich.table",
 )  # fmt: skip
 _READ_AT_THE_START = ("PYTHON", "LANG", "LC_", "LD_", "MALLOC", "TZ")

@@ -70,7 +70,6 @@ def add_describe(commands: Commands) -> None:
     _add_metadata(group)
     _add_node(group)
     _add_tables(group)
-    _add_service(group)
     metrics = add_command(
         group, "metrics", "show the metrics of a running node and its state machine", _metrics
     )
@@ -168,30 +167,6 @@ def _records(arguments: argparse.Namespace, _defaults: Decoders) -> None:
     from raftify.cli.objects.tables import describe_records  # noqa: PLC0415 - it delays the start
 
     describe_records(arguments)
-
-
-def _add_service(group: Commands) -> None:
-    """Add `keys`, `locks` and `queues`, which show the data of the coordination service."""
-    for subject, purpose in (
-        ("keys", "show keys of the coordination service with their values"),
-        ("locks", "show the locks and elections with their holders and waiters"),
-        ("queues", "show the lengths of the queues, and their dead letters"),
-    ):
-        parser = add_command(group, subject, purpose, _service)
-        parser.set_defaults(subject=subject)
-        if subject == "keys":
-            add = parser.add_mutually_exclusive_group().add_argument
-            add("--prefix", default="", metavar="TEXT", help="for example maps/NAME/")
-            add("--get", metavar="KEY", help="show only the complete value of this key")
-        add = parser.add_argument
-        add("--limit", type=log_index, default=100, metavar="N", help="default: 100; 0 shows all")
-        add_address(parser, timeout=_TIMEOUT)
-
-
-def _service(arguments: argparse.Namespace, _defaults: Decoders) -> None:
-    from raftify.cli.commands import describe_service  # noqa: PLC0415 - it delays the start
-
-    asyncio.run(describe_service.describe(arguments))
 
 
 def _add_decoder(parser: argparse.ArgumentParser) -> None:

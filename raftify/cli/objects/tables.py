@@ -137,8 +137,6 @@ def needs_state_class() -> Iterator[None]:
     except (QueryFailed, RejectEntry, UnsupportedCommand) as error:
         if error.reason is ErrorReason.MIXED_RELEASES:
             raise
-        if error.reason is ErrorReason.COORDINATION_SERVICE:
-            raise type(error)(f"{need}, but this cluster runs the coordination service") from error
         raise type(error)(f"{error} ({need})") from error
 
 

@@ -7,7 +7,7 @@ import functools
 import inspect
 import logging
 import threading
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Mapping
 from concurrent.futures import Future
 from contextlib import (
     AbstractContextManager,
@@ -15,20 +15,12 @@ from contextlib import (
     ExitStack,
     asynccontextmanager,
     closing,
-    contextmanager,
 )
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar, cast
 from unittest.mock import patch
 
 from raftify.concurrency.event_loop import RealTimeLoop, monotonic
-from raftify.coordination.member import EmbeddedMember, run_member
-from raftify.coordination.primitives.cluster import Cluster
-from raftify.coordination.primitives.connection import Connection
-from raftify.coordination.start import RemoteBackend
-from raftify.coordination.store.callers import MemberCaller, StoreCaller
-from raftify.coordination.store.machine import CoordinationMachine
-from raftify.coordination.store.watches import WatchHub
 from raftify.errors import ConfigError, NodeStopped, PeerRejected
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.responses import response_too_large
@@ -85,8 +77,7 @@ class MemoryCluster:
     A `Node` with `pause_jobs=True` pauses the jobs of its cluster at each start of its `with`
     block, or at its first use without one. `clock` then runs no timer and records no effect.
 
-    The results of `connect` and `serve` use an empty coordination service. Its leases use the real
-    time, and so do the locks of a class with `Locks`.
+    The locks of a class with `Locks` use the real time.
 
     The fixture `memory_cluster` of the pytest plugin `raftify.testing.plugin` runs this block.
 
@@ -196,53 +187,7 @@ class MemoryCluster:
         self._stack.enter_context(patch.multiple(Node, create=True, **shared, **only_node))
         # Holders renew in real time, so a step of `clock` must not expire their locks.
         self._stack.enter_context(patch.object(locks, "_elapsed", monotonic))
-        self._replace_service()
         return self
-
-    def _replace_service(self) -> None:
-        opened = Connection._opened
-        # The addresses of `connect` are checked at each call, because a real client connects only
-        # then.
-        places: dict[Connection, _Place] = {}
-
-        def parts(connection: Connection) -> tuple[_OnLoop, _MemoryService]:
-            caller, _ = opened(connection)  # raises NodeStopped outside the block
-            if isinstance(caller, StoreCaller):  # `blocking.connect` without a block
-                client = cast("RaftServiceClient", caller._target)
-                places[connection] = _Place.of_client(client)
-            service = self._coordination(places.get(connection, _Place([], "")))
-            return service.caller, service
-
-        @asynccontextmanager
-        async def backend(cluster: Cluster) -> AsyncIterator[tuple[_OnLoop, _MemoryService]]:
-            if cluster._member is None:
-                remote = cast("RemoteBackend", cluster._backend)
-                client = remote._new_client(remote._addresses)
-                place = _Place.of_client(client)
-                # Each call replaces this service by the one at `place`, in `parts`.
-                service = self._coordination(_Place([], ""))
-            else:
-                place = _Place.of_node(cluster._member._options)
-                service = self._coordination(place)
-                _OnLoop(cluster.monitor, self._loop).follow(service.caller.raft.monitor)
-            places[cluster._connection] = place
-            yield service.caller, service
-
-        def raft(member: EmbeddedMember) -> _OnLoop:
-            service = self._coordination(_Place.of_node(member._options))
-            return _OnLoop(service.caller.raft, self._loop)
-
-        self._stack.enter_context(patch.object(Connection, "_opened", parts))
-        self._stack.enter_context(patch.object(Cluster, "_connect", backend))
-        self._stack.enter_context(patch.object(EmbeddedMember, "raft", property(raft)))
-
-    def _coordination(self, place: _Place) -> _MemoryService:
-        cluster = self._cluster_at(place, CoordinationMachine)
-        if cluster.service is None:
-            with self._lock:
-                if cluster.service is None:
-                    cluster.service = self._loop.submit(_start_service(self._loop)).result()
-        return cluster.service
 
     def __exit__(self, *error: object) -> None:
         self._stack.close()
@@ -339,7 +284,6 @@ class _OneCluster:
 
     kind: type
     member: _OnLoop | None = None
-    service: _MemoryService | None = None
     storage: MemStorage = field(default_factory=_LastingStorage)
     #: The classes that it has run before `upgrade`. Their callers still reach it.
     earlier: list[type] = field(default_factory=list)
@@ -382,8 +326,6 @@ def _check_program(address: str, running: type, wanted: type) -> None:
 
 
 def _program_names(kind: type) -> tuple[str, ...]:
-    if kind is CoordinationMachine:
-        return CoordinationMachine.program_names
     return definition_of(kind).shape.program_names
 
 
@@ -471,32 +413,6 @@ def _run_node(raft: Raft[Any], stack: AsyncExitStack) -> None:
     stack.push_async_callback(raft.quit)
 
 
-class _MemoryService:
-    """The coordination service for other threads. It implements `EventSource`."""
-
-    def __init__(self, caller: MemberCaller, hub: WatchHub, loop: _LoopThread) -> None:
-        self.caller, self._hub, self._loop = _OnLoop(caller, loop), hub, loop
-
-    @contextmanager
-    def watch(self, key: bytes, end: bytes, start: int) -> Iterator[_OnLoop]:
-        block = _OnLoop(self._hub.watch(key, end, start), self._loop)
-        stream = block.__enter__()
-        try:
-            yield _OnLoop(stream, self._loop)
-        finally:
-            block.__exit__(None, None, None)
-
-    async def reach(self, revision: int) -> None:
-        """Return at once, because there is only one member."""
-
-
-async def _start_service(loop: _LoopThread) -> _MemoryService:
-    raft = _new_node(CoordinationMachine(), MemStorage.create())
-    caller = MemberCaller(raft)
-    _run_node(raft, loop.stack)
-    return _MemoryService(caller, await loop.stack.enter_async_context(run_member(caller)), loop)
-
-
 class _LoopThread:
     """The event loop of the members. A test client can use a new loop for each request."""
 
@@ -555,8 +471,6 @@ class _OnLoop:
             return method(*args, **kwargs)
 
         result = self._loop.submit(call()).result()
-        if isinstance(result, StoreCaller):
-            return _OnLoop(result, self._loop)
         if isinstance(result, asyncio.Future):
             return self._await(asyncio.wait_for, result, None)
         return self._iterate(result) if isinstance(result, AsyncIterator) else result

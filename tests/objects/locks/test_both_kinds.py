@@ -3,33 +3,26 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
     AsyncExitStack,
-    nullcontext,
     suppress,
 )
 from dataclasses import dataclass
 from itertools import chain, cycle, repeat
-from random import Random
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from raftify import Client, Cluster, ConfigError, Lease, LeaseLost, Rejected, WaitTimeout
+from raftify import ConfigError, Lease, LeaseLost, Rejected, WaitTimeout
 from raftify.concurrency.leases.backend import LOGGER
-from raftify.coordination.store.callers import StoreCaller
-from raftify.coordination.store.operations import DeleteRange
-from raftify.coordination.store.state import Coordination
 from raftify.errors import DeadlineExceeded, Overloaded
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from tests.objects.locks.depot import Depot, client_of, use
-from tests.support.coordination import ServiceMembers, simulated_service
 from tests.support.states import Members, replicated
 
 
@@ -62,47 +55,13 @@ async def in_a_class(members: Members, scenario: Scenario) -> None:
         await asyncio.wait_for(scenario(site), 60)
 
 
-@simulated_service(1, invariants=False, proposal_timeout=1.0)
-async def in_the_service(members: ServiceMembers, scenario: Scenario) -> None:
-    (node,) = members.callers
-    hub = await members.start_service(node)
-    async with AsyncExitStack() as stack:
-
-        async def connect(seed: int) -> Cluster:
-            client = await stack.enter_async_context(members.cluster.client(timeout=1.0))
-            cluster = Cluster(lambda: nullcontext((StoreCaller(client), hub)))
-            cluster._connection.random = Random(seed)
-            return await stack.enter_async_context(cluster)
-
-        async def count() -> int:
-            return len(node.machine.state.values)
-
-        first = await connect(1)
-        second = await connect(2)
-        site = Site(
-            members.cluster,
-            first.lock,
-            second.lock,
-            count,
-            lambda: second._connection.caller.call(Coordination.delete, DeleteRange(b"\0", b"\0")),
-            lambda: first.__aexit__(None, None, None),
-        )
-        await asyncio.wait_for(scenario(site), 60)
-
-
 def both_kinds(scenario: Scenario) -> Callable[..., None]:
     def test(run: Callable[..., None]) -> None:
         run(scenario=scenario)
 
-    mark = pytest.mark.parametrize("run", [in_a_class, in_the_service], ids=["class", "service"])
+    mark = pytest.mark.parametrize("run", [in_a_class], ids=["class"])
     marked: Callable[..., None] = mark(test)
     return marked
-
-
-def test_both_have_the_same_options_except_count() -> None:
-    of_service = dict(inspect.signature(Cluster.lock).parameters)
-    del of_service["count"]
-    assert dict(inspect.signature(Client.lock).parameters) == of_service
 
 
 @both_kinds
