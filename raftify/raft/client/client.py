@@ -81,7 +81,6 @@ from raftify.raft.peers import (
     split_addresses,
     with_port,
 )
-from raftify.raft.sessions import as_urgent
 from raftify.raft.state_machine import AbstractLogEntry
 from raftify.raft.transport import connect as connect_over_grpc
 from raftify.raft.transport.interface import Handshake, NodeApi, RemoteNode
@@ -340,21 +339,9 @@ class RaftServiceClient(MembershipChanges):
         outcomes = [_result_or_error(result) for result in results]
         return outcomes if return_exceptions else only_results(outcomes)
 
-    def session(self, *, urgent: bool = False) -> Session:
-        """Return a new `Session`, whose `propose` retries after failures without duplicates.
-
-        Args:
-            urgent: its entries of up to 4,000 bytes do not wait for other proposals or for unread
-                responses on their way to the leader. Use it for a few small entries with a
-                deadline, such as the renewals of leases. The leader applies all entries in the
-                order of its log.
-        """
-        check_bool("urgent", urgent)
-
-        def propose_urgently(entry: bytes, timeout: float | None) -> Awaitable[bytes]:
-            return self.propose(as_urgent(entry), timeout=timeout)
-
-        return Session(propose_urgently if urgent else self.propose, self._timeout)
+    def session(self) -> Session:
+        """Return a new `Session`, whose `propose` retries after failures without duplicates."""
+        return Session(self.propose, self._timeout)
 
     async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
         """Send `data` to the leader's `Service`; return its result. `data` is not appended.

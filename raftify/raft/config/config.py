@@ -197,10 +197,6 @@ class Config:
             docs/reference/operations/limits.md.
         spread_reads: if True, a client sends its linearizable reads to a random member instead of
             the leader. If that member is slow or fails, the leader answers.
-        max_response_bytes: maximum size of the response to a read of the etcd API. A value below
-            `max_grpc_message_bytes` is raised to that. A node holds only one response at a time
-            that exceeds `max_grpc_message_bytes`, in addition to `max_client_bytes`. gRPC cannot
-            send a response of 2 GiB or more.
 
     Raises:
         ConfigError: settings are invalid. The message names all of them.
@@ -258,7 +254,6 @@ class Config:
     max_connections: int = 0
     max_client_calls: int = 1_000
     max_client_bytes: int = 128 * MIB
-    max_response_bytes: int = 256 * MIB
     spread_reads: bool = False
 
     def __setattr__(self, name: str, value: object) -> None:

@@ -125,8 +125,7 @@ class GrpcTransport(Transport):
 
     @property
     def listen_addresses(self) -> Sequence[str]:
-        gateway = self.services.gateway if self.services else None
-        return (*self._addresses, gateway) if gateway else self._addresses
+        return self._addresses
 
     @property
     def services(self) -> GrpcRouter | None:

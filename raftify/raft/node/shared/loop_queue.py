@@ -17,8 +17,7 @@ Invariants:
 - The queue is used only on the event loop of the node, so it needs no lock.
 - If `Config.max_pending_requests` messages are queued, the sender waits. If as many proposals are
   queued, a proposal fails at once with Overloaded. Proposals that `RaftLoop` has taken do not
-  count. Urgent proposals (`sessions.py`) have a separate list with the same limit, so other
-  proposals cannot keep them out. Function calls have no limit.
+  count. Function calls have no limit.
 - A proposal above `Config.max_proposal_bytes` fails at once with ProposalTooLarge.
 - Ticks do not accumulate. After a blocked event loop, many ticks at once would start an election.
 - `RaftLoopExecutor` skips a function if its caller has stopped waiting before the function's start.
@@ -47,7 +46,6 @@ from raftify.errors import (
 )
 from raftify.errors.timeouts import timed_out
 from raftify.raft.node.shared.state import NodeState
-from raftify.raft.sessions import is_urgent_entry
 
 T = TypeVar("T")
 
@@ -79,7 +77,6 @@ class RaftLoopQueue:
         self.messages: deque[Message] = deque()
         self.calls: deque[Callable[[], None]] = deque()
         self.proposals: list[Proposal] = []
-        self.urgent_proposals: list[Proposal] = []
         #: The `on_commit` of `Leadership.append`, by the future of its proposal.
         self.commit_callbacks: dict[asyncio.Future[bytes], Callable[[], bool]] = {}
         self.tick_due = False
@@ -87,7 +84,7 @@ class RaftLoopQueue:
         self.persisted_number = 0
 
     def __len__(self) -> int:
-        proposals = len(self.proposals) + len(self.urgent_proposals)
+        proposals = len(self.proposals)
         return len(self.messages) + len(self.calls) + proposals
 
     async def wait(self) -> None:
@@ -157,8 +154,6 @@ class RaftLoopQueue:
         """Add a `Proposal`. Return its future, which also receives all errors."""
         future: asyncio.Future[bytes] = loop.create_future()
         proposals = self.proposals
-        if is_urgent_entry(data):
-            proposals = self.urgent_proposals
         if len(data) > self._max_bytes:
             future.set_exception(
                 ProposalTooLarge(

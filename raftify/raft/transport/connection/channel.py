@@ -105,11 +105,11 @@ _MAX_PROCESS_LENGTH: Final = 32
 _Options = tuple[tuple[str, int | str], ...]
 
 
-def _common(config: Config, max_send_bytes: int = 0) -> _Options:
+def _common(config: Config) -> _Options:
     """Return the options that channels and servers share."""
     return (
         # For both directions on both ends. The default for receiving is 4 MB.
-        ("grpc.max_send_message_length", max(config.max_grpc_message_bytes, max_send_bytes)),
+        ("grpc.max_send_message_length", config.max_grpc_message_bytes),
         ("grpc.max_receive_message_length", config.max_grpc_message_bytes),
         ("grpc.keepalive_time_ms", _KEEPALIVE_TIME_MS),
         ("grpc.keepalive_timeout_ms", _KEEPALIVE_TIMEOUT_MS),
@@ -136,9 +136,8 @@ def calls_per_connection(config: Config) -> int:
 
 def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:
     waiting = _max_new_calls(config)
-    largest = max(config.max_response_bytes, config.max_grpc_message_bytes) + MESSAGE_HEADROOM_BYTES
     return (
-        *_common(config, 0 if is_peer_port else min(largest, _NO_LIMIT)),
+        *_common(config),
         # Otherwise a second process can bind the same port, and the kernel distributes the
         # connections.
         ("grpc.so_reuseport", 0),

@@ -28,12 +28,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import ssl
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path
@@ -215,40 +212,6 @@ def server_credentials(tls: TlsConfig) -> grpc.ServerCredentials:
         replaced,  # type: ignore[arg-type]  # the stubs do not know that None means "unchanged"
         tls.require_client_cert,
     )
-
-
-def server_context(tls: TlsConfig) -> ssl.SSLContext:
-    """Return the equivalent of `server_credentials` for one connection without gRPC.
-
-    Raises:
-        OSError: the files are being replaced.
-    """
-    return _server_context(tls, files_of(tls).current())
-
-
-@lru_cache(maxsize=16)
-def _server_context(tls: TlsConfig, pem: Pem) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_verify_locations(cadata=pem.ca_cert.decode("ascii", "ignore"))
-    if isinstance(tls, SecretTls):
-        with _pipe_with(pem.cert) as cert, _pipe_with(pem.key) as key:
-            context.load_cert_chain(cert, key, password="")
-    else:
-        context.load_cert_chain(tls.cert or "", tls.key, password="")
-    context.verify_mode = ssl.CERT_REQUIRED if tls.require_client_cert else ssl.CERT_NONE
-    return context
-
-
-@contextmanager
-def _pipe_with(content: bytes | None) -> Iterator[str]:
-    """Provide `content` at a path, but not on a disk. The module `ssl` accepts only paths."""
-    reader, writer = os.pipe()
-    try:
-        with open(writer, "wb") as file:  # noqa: PTH123 - a descriptor
-            file.write(content or b"")
-        yield f"/dev/fd/{reader}"
-    finally:
-        os.close(reader)
 
 
 def _server_configuration(pem: Pem) -> grpc.ServerCertificateConfiguration:

@@ -29,11 +29,6 @@ items and 16 KiB. While the share is used up, a result that exceeds the size of 
 1 KiB becomes OutcomeUnknown. If the client holds over three quarters of the budget, the whole
 stream ends with Overloaded. Of these rules, only the one for results applies to a member.
 
-An *urgent* stream carries the renewals of leases, which must not wait for the unread watches or the
-large writes of their client. Where another stream would wait for the client's share, it waits only
-for its own results. So it has one small batch at a time. A larger batch gets no such preference.
-Neither does a client with 8,192 unfinished proposals, because it could open many urgent streams.
-
 Invariants:
 
 - Items are passed on in the order of the stream. Results can have another order.
@@ -110,7 +105,6 @@ class ProposeSession:
         call: ClientCall,
         calls: Calls,
         leader: LeaderApi | None = None,
-        is_urgent: bool = False,
     ) -> None:
         """Create a session.
 
@@ -121,11 +115,7 @@ class ProposeSession:
             calls: the metrics for the proposals of a client. Forwarded proposals are not recorded
                 here, because the forwarding member records them.
             leader: processes the proposals of a client. None: `node` does, if it leads.
-            is_urgent: the caller has marked the stream as urgent.
         """
-        self._is_urgent = is_urgent
-        #: The latest batch does not wait for the share of its caller; see the module's docstring.
-        self._has_preference = False
         self._node = node
         self._leader = leader
         self._propose = (leader or node).propose
@@ -204,19 +194,9 @@ class ProposeSession:
         while await self._read_batch(read):
             await asyncio.sleep(0)  # many batches must not block the event loop
             await self._wait_for_capacity()
-            await self._wait_for_share()
+            await self._call.wait_for_room()
         self._no_more_requests = True
         self._results_ready.set()
-
-    async def _wait_for_share(self) -> None:
-        """Wait until the caller's share allows another batch on this stream."""
-        call = self._call
-        if not self._has_preference:
-            await call.wait_for_room()
-            return
-        while self._pending and (call.holds_much() or not self._may_propose()):
-            self._capacity.clear()
-            await self._capacity.wait()
 
     async def _read_batch(self, read: Callable[[], Awaitable[object]]) -> bool:
         """Read one batch and pass it on. Return False at the end of the stream."""
@@ -235,12 +215,6 @@ class ProposeSession:
             if items:
                 self._receipts.on_batch()
         size = len(data) + len(items) * _PARSED_BYTES
-        self._has_preference = (
-            self._is_urgent
-            and len(data) <= 2 * SMALL_BYTES
-            and _is_small(items)
-            and call.proposals < 2 * MAX_PENDING
-        )
         del data
         await self._start(items, size)
         return True
@@ -258,7 +232,7 @@ class ProposeSession:
                     await call.wait_for_slice()
                 # A caller without room does not wait here, because its batch would stay in memory.
                 # `_submit` refuses the items instead.
-                while not (self._may_propose() or self._has_preference) and call.has_room:
+                while not (self._may_propose()) and call.has_room:
                     await call.wait_for_progress()
                 if call.is_far_above_share and not self._is_member:
                     # End the stream, because even an error for each item would need memory.

@@ -80,7 +80,6 @@ from raftify.raft.transport.protocol.handshake import (
     LIMIT_KEY,
     Metadata,
     check_messages,
-    is_urgent,
     negotiated_message_bytes,
     read_handshake,
     wants_forwarding,
@@ -117,7 +116,6 @@ class RaftServicer(RaftServiceServicer):
         self._is_peer_port = is_peer_port
         self._service = service
         self._budget = budget
-        self.ports = budget.watcher.ports
         self._config = config = budget.config
         self._logger = logger
         self._on_contact = on_contact
@@ -333,10 +331,7 @@ class RaftServicer(RaftServiceServicer):
         """Serve ProposeStream if `rpc` is PROPOSE, or QueryStream if it is QUERY."""
         writes, latencies = rpc.is_mutation, self._service.latencies
         create = ProposeSession if writes else partial(QuerySession, logger=self._logger)
-        urgent = writes and is_urgent(context.invocation_metadata())
         kind: CallKind = "call" if writes else "queries"
-        if urgent:
-            kind = "urgent"
 
         async def write_to_node(results: bytes) -> None:
             # The forwarding member returns a result only after it has applied the entry itself. So
@@ -367,7 +362,6 @@ class RaftServicer(RaftServiceServicer):
                     call=call,
                     calls=latencies.write if writes else latencies.read,
                     leader=self._leader_for(caller, context),
-                    is_urgent=urgent,
                 )
                 self._sessions.add(session)
                 try:

@@ -44,8 +44,6 @@ from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.errors.arguments import MAX_SECONDS
 from raftify.raft.config import Config
-from raftify.raft.config.protection import check_protected
-from raftify.raft.peers import Address
 from raftify.raft.service import Caller
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.admission import read_single
@@ -59,8 +57,6 @@ _CLEANUP_TIME: Final = 1.0
 #: The number of calls that are cancelled in one iteration of the event loop. Cancelling thousands
 #: at once would delay heartbeats.
 CANCEL_STEP: Final = 50
-#: The Go client of etcd repeats a write at another member only after UNAVAILABLE with this text.
-_NOT_STARTED_FOR_GO: Final = "there is no connection available"
 #: The standard key for the details of an error in the trailing metadata.
 _DETAILS_KEY: Final = "grpc-status-details-bin"
 StatusCode = grpc.StatusCode
@@ -109,31 +105,9 @@ class GrpcCall:
         self._context = context
         self._time_remaining = time_remaining
         self._call = call
-        self._was_read_cancelled = False
         self.auth_context = context.auth_context
         self.invocation_metadata = context.invocation_metadata
         self.peer = context.peer
-        #: Waits while the caller holds many bytes. A stream awaits it before each large message.
-        self.wait_for_room = call.wait_for_room
-        #: Returns True if `wait_for_room` would wait.
-        self.holds_much = call.holds_much
-        #: Await it before a unary call builds a response above `Config.max_grpc_message_bytes`.
-        self.reserve_large_response = call.reserve_large_response
-        #: Await it before expensive work that does not directly follow a `read`.
-        self.yield_to_new_calls = call.yield_to_new_calls
-        #: Counts further bytes of the call until the call ends. A negative size releases bytes.
-        self.keep = call.keep
-        #: A lock that all calls of one caller share. Hold it while waiting for a resource that all
-        #: callers share. Each caller then has only one call in the queue for that resource.
-        self.caller_lock = call.account.group.caller_lock
-        #: A semaphore that all calls of one caller share. A stream holds it for each write that it
-        #: runs concurrently, because the writes of other callers wait behind those writes.
-        self.writes = call.account.group.writes
-        #: `count(resource, change)` records the caller's use of a resource that all callers share.
-        #: The method must subtract its amounts before it returns.
-        self.count = call.count
-        #: `available(resource, capacity)` returns how much more of it the caller may use.
-        self.available = call.available
         #: True after the method has called `GrpcRouter.check_writer`.
         self.is_write = False
         #: True if `check_writer` has found a member certificate. Only the leader may accept such a
@@ -153,23 +127,6 @@ class GrpcCall:
             return default
         return min(max(with_margin(remaining), 0.001), MAX_SECONDS)
 
-    async def read(self) -> object:
-        """Return the next request. At the end, return a value that is not bytes.
-
-        Raises:
-            ConfigError: an earlier read was cancelled, so a request may be lost.
-        """
-        if self._was_read_cancelled:
-            raise ConfigError(
-                "an earlier read of this call was cancelled, so a request may be lost: end the "
-                "call, or read in a separate task that no timeout cancels"
-            )
-        try:
-            return await self._call.read_request(self._context.read)
-        except asyncio.CancelledError:
-            self._was_read_cancelled = True
-            raise
-
     async def write(self, message: bytes, /) -> None:
         """Send a response of a stream. Wait while the caller does not read."""
         self._call.hold_response(len(message), has_effect=self.is_write)
@@ -183,7 +140,6 @@ class GrpcMethod(NamedTuple):
     Attributes:
         serve: takes the call and the encoded request. It returns the encoded response, or None if
             it has written a stream.
-        reads_stream: `serve` gets an empty request, and reads the requests with `GrpcCall.read`.
         writes_stream: `serve` sends its responses with `GrpcCall.write`.
         is_short: the method is unary and does not wait for other clients. Its calls start only when
             there is room for their messages. The calls of other methods can be idle for any time,
@@ -191,15 +147,12 @@ class GrpcMethod(NamedTuple):
     """
 
     serve: Callable[[GrpcCall, bytes], Awaitable[bytes | None]]
-    reads_stream: bool = False
     writes_stream: bool = False
     is_short: bool = False
 
 
-def _not_started(context: CallContext) -> NodeStopped:
+def _not_started() -> NodeStopped:
     """Return the error for a call that had no effect, in the form that its client repeats."""
-    if "grpc-go/" in dict(context.invocation_metadata() or ()).get("user-agent", ""):
-        return NodeStopped(_NOT_STARTED_FOR_GO)
     return NodeStopped(
         "this node is starting or stopping, or its program lacks this service. "
         "The call had no effect: repeat it at another member"
@@ -208,8 +161,6 @@ def _not_started(context: CallContext) -> NodeStopped:
 
 class _Servicer(Protocol):
     """The part of `RaftServicer` that a router needs."""
-
-    ports: set[int]
 
     def check_writer(self, context: CallContext) -> VerifiedCaller: ...
     async def send_accepted(self, context: RpcContext) -> None: ...
@@ -232,8 +183,6 @@ class GrpcRouter(grpc.GenericRpcHandler):
         methods: Mapping[str, GrpcMethod] | None = None,
     ) -> None:
         self.config = config
-        #: The address of the HTTP gateway while `serve` runs with one.
-        self.gateway: str | None = None
         self._servicer = servicer
         self._admit = admit
         self._logger = logger
@@ -259,9 +208,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         return verified.for_service()
 
     @asynccontextmanager
-    async def serve(
-        self, methods: Mapping[str, GrpcMethod], *, gateway: str | None = None
-    ) -> AsyncIterator[None]:
+    async def serve(self, methods: Mapping[str, GrpcMethod]) -> AsyncIterator[None]:
         """Serve `methods` while the `async with` statement runs.
 
         At its end, new calls are refused before they have an effect. Running short calls get
@@ -270,7 +217,6 @@ class GrpcRouter(grpc.GenericRpcHandler):
 
         Args:
             methods: by "/package.Service/Method", or by "/package.Service" for its other methods.
-            gateway: the address of `serve_gateway`. The log and `status` warn if it is insecure.
 
         Raises:
             ConfigError: the node has one of the methods or a gateway already, or `gateway` needs a
@@ -279,13 +225,6 @@ class GrpcRouter(grpc.GenericRpcHandler):
         keys = {*methods}
         if taken := keys.intersection(self._methods):
             raise ConfigError(f"this node serves {min(taken)} already: add it only once")
-        if gateway and self.gateway:
-            raise ConfigError("this node has a gateway already: add it only once")
-        if gateway and (warning := check_protected(self.config, [gateway])):
-            self._logger.warning("%s", warning)
-        if gateway:  # so that the node can disconnect clients of the gateway that do not read
-            self._servicer.ports.add(Address.parse(gateway).port)
-            self.gateway = gateway
         self._methods = {**self._methods, **methods}
         try:
             yield
@@ -298,13 +237,10 @@ class GrpcRouter(grpc.GenericRpcHandler):
                     await asyncio.wait(short, timeout=self.config.request_timeout)
             finally:
                 self._draining -= keys
-                if gateway:
-                    self.gateway = None
                 await self._remove(keys)
 
     async def close(self) -> None:
         """End all calls with UNAVAILABLE."""
-        self.gateway = None
         await self._remove({*self._methods})
 
     def _calls_of(self, keys: set[str]) -> list[asyncio.Task[object]]:
@@ -348,7 +284,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
             with self._admit(context, kind) as self._calls[task]:
                 self._keys[task] = key
                 if key in self._draining or self._draining.issuperset(self._methods):
-                    raise _not_started(context)  # noqa: TRY301
+                    raise _not_started()  # noqa: TRY301
                 try:
                     yield
                 except asyncio.CancelledError:
@@ -388,7 +324,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         task = asyncio.current_task()
         assert task is not None
         if task in self._ending:  # `_remove` has not cancelled this call yet
-            raise _not_started(context)
+            raise _not_started()
         if method is None:
             raise StatusError(StatusCode.UNIMPLEMENTED, f"raftify does not support {path!r:.200}")
         self._keys[task] = self._key_of(path)  # `admit` may not have had the path
@@ -396,7 +332,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
         if method.is_short:
             await counted.reserve()
         call = GrpcCall(context, counted, time_remaining)
-        request = b"" if method.reads_stream else await read_single(call.read)
+        request = await read_single(partial(counted.read_request, context.read))
         if not method.writes_stream:
             self._unary_calls[task] = call
         response = await method.serve(call, request)

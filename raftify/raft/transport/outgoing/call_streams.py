@@ -8,9 +8,6 @@ calls all of these items proposals. The stream opens for the first proposal, and
 after a failure. While one end reads slowly, the other one pauses between two batches
 (`connection/pacing.py`).
 
-A stream keeps the order of its items, so the renewal of a lease could wait behind 64 MiB of large
-proposals. Therefore urgent entries (`raft/sessions.py`) have a third stream, `UrgentStream`.
-
 Example: proposals A and B were written with the ids 7 and 8, and C still waits in the queue. The
 result of 8 arrives and resolves the future of B. Then the connection breaks. A fails with
 `OutcomeUnknown`, because the node may have appended it. C fails with `PeerUnreachable`, because it
@@ -72,7 +69,6 @@ from raftify.raft.transport.connection.rpc_errors import (
 )
 from raftify.raft.transport.protocol.handshake import (
     LIMIT_KEY,
-    URGENT,
     Metadata,
     is_accepted,
     negotiated_message_bytes,
@@ -118,10 +114,6 @@ class ProposalStream:
     _LOST: type[RaftifyError] = OutcomeUnknown
     #: The bytes of proposals in one message. A larger proposal is sent alone.
     _BATCH_BYTES = 1 << 20
-    #: The number of proposals in one message. By default, only their bytes limit it.
-    _BATCH_ITEMS = 1 << 20
-    #: The metadata that distinguishes this kind of stream.
-    _MARK: Metadata = ()
 
     def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
         self._loop = asyncio.get_running_loop()
@@ -243,7 +235,7 @@ class ProposalStream:
         """
         stub = await self._dialer.stub(timeout=self._config.request_timeout)
         limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
-        call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, *self._MARK, limit))
+        call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, limit))
         reading: asyncio.Task[None] | None = None
         pacer, receipts = Pacer(self._wake.set), Receipts(self._wake.set)
         # Wait for the node's acceptance as long as the newest proposal can wait. Giving up earlier
@@ -320,8 +312,7 @@ class ProposalStream:
         add = batch.items.add
         now = self._loop.time()
         id_before = self._last_id
-        highest_id = id_before + self._BATCH_ITEMS
-        while unsent and self._last_id < highest_id:
+        while unsent:
             data, deadline, future, fields = proposal = unsent[0]
             size = len(data)
             if size > room and self._last_id > id_before:
@@ -433,15 +424,6 @@ class ProposalStream:
         return PeerUnreachable(
             f"a {self._ITEM} to {self._address} was not sent before its deadline"
         )
-
-
-class UrgentStream(ProposalStream):
-    """Sends urgent entries. A node accepts such small batches also from a caller without room."""
-
-    # These are the limits of `_is_small` in `incoming/propose_server.py`.
-    _BATCH_BYTES = 16 << 10
-    _BATCH_ITEMS = 16
-    _MARK = (URGENT,)
 
 
 class QueryStream(ProposalStream):

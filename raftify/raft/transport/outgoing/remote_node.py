@@ -57,7 +57,6 @@ from raftify.raft.peers import (
     ReservedId,
 )
 from raftify.raft.service import Caller
-from raftify.raft.sessions import is_urgent_entry
 from raftify.raft.transport.connection.channel import Dialer, call_timeout
 from raftify.raft.transport.connection.forks import check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
@@ -66,7 +65,6 @@ from raftify.raft.transport.outgoing.call_streams import (
     CANCEL_SECONDS,
     ProposalStream,
     QueryStream,
-    UrgentStream,
     request_fields,
 )
 from raftify.raft.transport.protocol import rpcs
@@ -298,7 +296,7 @@ class GrpcRemoteNode(RpcClient):
 
     @property
     def applied_index(self) -> int:
-        return max(self._proposals.applied_index, self._urgent.applied_index)
+        return self._proposals.applied_index
 
     def bind(
         self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
@@ -310,14 +308,13 @@ class GrpcRemoteNode(RpcClient):
             cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
         )
         if self._loop is not None:
-            for stream in (self._proposals, self._urgent, self._queries):
+            for stream in (self._proposals, self._queries):
                 stream.metadata = self._metadata
 
     async def close(self) -> None:
         """Close the connection. Pending calls fail. A second call has no effect."""
         self._enter_loop()
         await self._proposals.close()
-        await self._urgent.close()
         await self._queries.close()
         await self._dialer.close()
         if self._on_closed is not None:
@@ -347,13 +344,11 @@ class GrpcRemoteNode(RpcClient):
         self._loop = loop
         self._dialer = Dialer(self.address, self._config, name=self._name)
         self._proposals = ProposalStream(self.address, self._config, self._dialer, self._metadata)
-        self._urgent = UrgentStream(self.address, self._config, self._dialer, self._metadata)
         self._queries = QueryStream(self.address, self._config, self._dialer, self._metadata)
 
     def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
         self._enter_loop()
-        stream = self._urgent if is_urgent_entry(data) else self._proposals
-        return stream.propose(data, timeout)
+        return self._proposals.propose(data, timeout)
 
     def request(
         self, data: bytes, *, timeout: float, caller: Caller | None = None

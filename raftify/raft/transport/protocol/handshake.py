@@ -71,8 +71,6 @@ ADDRESS_KEY: Final = "raftify-address"
 CLUSTER_UID_KEY: Final = "raftify-cluster-uid"
 #: "no" if a client looks for the leader itself. See `RemoteNode.bind`.
 FORWARD_KEY: Final = "raftify-forward"
-#: This pair marks a stream of proposals that carries only urgent entries (`raft/sessions.py`).
-URGENT: Final = ("raftify-urgent", "yes")
 #: The lowest and the highest feature level with which the caller communicates (decision 22).
 PROTOCOL_KEY: Final = "raftify-protocol"
 MAX_PROTOCOL_KEY: Final = "raftify-protocol-max"
@@ -186,12 +184,6 @@ def wants_forwarding(metadata: ReceivedMetadata) -> bool:
     """
     fields = _text_fields(metadata)
     return FROM_KEY not in fields and fields.get(FORWARD_KEY) != "no"
-
-
-def is_urgent(metadata: ReceivedMetadata) -> bool:
-    """Return True for a stream of urgent entries."""
-    key, value = URGENT
-    return _text_fields(metadata).get(key) == value
 
 
 def read_handshake(metadata: ReceivedMetadata) -> Handshake:

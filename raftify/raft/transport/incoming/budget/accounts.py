@@ -80,7 +80,6 @@ from raftify.raft.config.secret import HOLDER_NAME, SecretTls
 from raftify.raft.transport.connection.channel import calls_per_connection
 from raftify.raft.transport.incoming.budget.slices import CallQueue, TimeSlices
 from raftify.raft.transport.incoming.budget.watcher import (
-    UNREAD_SECONDS,
     ClientConnection,
     MemoryWatcher,
 )
@@ -94,7 +93,7 @@ T = TypeVar("T")
 #: - "long": a `GrpcMethod` that can be idle for any time, such as a watch or a waiting lock.
 #: - "queries": the stream of queries that each reading client keeps open.
 #: - "urgent": the stream of urgent proposals that each client with a lease keeps open.
-CallKind = Literal["call", "stream", "probe", "long", "queries", "urgent"]
+CallKind = Literal["call", "stream", "probe", "long", "queries"]
 
 #: The limit for the calls of all callers of one role, in units of `Config.max_client_calls`.
 _CAPACITY: Final[dict[CallKind, int]] = {
@@ -103,7 +102,6 @@ _CAPACITY: Final[dict[CallKind, int]] = {
     "probe": 1,
     "long": 24,
     "queries": 2,
-    "urgent": 2,
 }
 #: The fraction of a connection's calls that can have the kinds "stream" and "long". A client holds
 #: back calls above the limit of its connection, so its short calls need the rest.
@@ -121,8 +119,6 @@ _RESERVATION_SECONDS: Final = 1.0
 _STREAM_PAUSE: Final = 2.0
 #: Seconds between two checks of the reservations and of the process's memory.
 _INTERVAL: Final = 0.1
-#: The number of concurrent writes on all streams of one caller; see `GrpcCall.writes`.
-_STREAM_WRITES: Final = 512
 #: The limit for the concurrent queries of one caller that may be forwarded to the leader. The
 #: leader does not know the caller of a forwarded query, so it would build all results at once.
 #: Each unary query that allows forwarding counts, even if this node is the leader. The same is true
@@ -155,11 +151,6 @@ class _Account:
     #: The calls that wait for a reservation, oldest first: the future that wakes the call, the
     #: call, and the seconds for which its reservation will last.
     waiting: deque[tuple[asyncio.Future[None], ClientCall, float]] = field(default_factory=deque)
-    #: See `GrpcCall.caller_lock`.
-    caller_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    #: Lets only one call of this caller wait for `ClientBudget.large_response`, or hold it.
-    large_response: asyncio.Lock = field(default_factory=asyncio.Lock)
-    writes: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_STREAM_WRITES))
     relayed: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(_RELAYED_QUERIES))
 
     @property
@@ -194,11 +185,6 @@ class ClientBudget:
         self._waiting: dict[_Account, None] = {}
         #: The bytes of each reservation, and the time of the event loop at which it ends.
         self._reservations: dict[ClientCall, tuple[int, float]] = {}
-        #: Is held by the one call that may send a response outside the budget; see
-        #: `ClientCall.reserve_large_response`.
-        self.large_response = asyncio.Lock()
-        #: The call that has acquired `large_response` most recently.
-        self.large_call: ClientCall | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._next_cleanup = 0.0
 
@@ -551,11 +537,6 @@ class ClientCall:
         elif size > SMALL_BYTES:
             self._budget.watcher.traffic += size
 
-    def keep(self, size: int) -> None:
-        """Like `add`, but the end of the call releases the bytes."""
-        self._kept += size
-        self.add(size)
-
     def refusal(self, *, has_effect: bool = False) -> RaftifyError:
         """Return the error for a message without room.
 
@@ -623,30 +604,6 @@ class ClientCall:
         self.count("queries", -count)
         self._budget.resize(self, -count * self._unit)
 
-    async def reserve_large_response(self) -> None:
-        """Wait until this call may send a response of up to `Config.max_response_bytes`.
-
-        Only one call of the node at a time has this right, until that call ends. Only one call of
-        each caller waits in the node's queue, so the callers alternate. The response does not count
-        for the budget, so the other calls of the caller continue.
-
-        Raises:
-            Overloaded: the wait took one and a half times `UNREAD_SECONDS`. That is long enough for
-                the watcher to disconnect one client that does not read its response.
-        """
-        budget, task = self._budget, asyncio.current_task()
-        own_turn = self.account.group.large_response
-        assert task is not None
-        try:
-            async with asyncio.timeout(UNREAD_SECONDS * 3 / 2):
-                await own_turn.acquire()
-                task.add_done_callback(lambda _: own_turn.release())
-                await budget.large_response.acquire()
-        except TimeoutError:
-            raise Overloaded("this node is sending other large responses: retry later") from None
-        task.add_done_callback(lambda _: budget.large_response.release())
-        budget.large_call = self
-
     async def wait_to_relay(self) -> None:
         """Wait until the caller may start another query that allows forwarding.
 
@@ -683,15 +640,6 @@ class ClientCall:
         """Wait for a time slice of the caller. Call it before a request is decoded or started."""
         if not self.account.is_member:
             await self.account.group.slices.wait()
-
-    async def yield_to_new_calls(self) -> None:
-        """Wait for a time slice, but only while the caller floods gRPC's queue of new calls.
-
-        A running call does this before further work, so that the event loop has time for that
-        queue.
-        """
-        if self._budget.queue.is_flooded_by(self.account.group.slices):
-            await self.wait_for_slice()
 
     async def read(self, read: Callable[[], Awaitable[T]]) -> T:
         """Return the next message from `read`, in a time slice of the caller.
@@ -734,11 +682,6 @@ class ClientCall:
             Overloaded: the response has no room.
             OutcomeUnknown: the same with `has_effect`, which means that a write was executed.
         """
-        if self._budget.large_call is self:
-            self._budget.watcher.traffic += size
-            self._budget.watcher.unread[self] = asyncio.get_running_loop().time()
-            self._connection.on_large_response(size)
-            return
         if not self._accepts(size):
             self.account.estimate = max(self.account.estimate, size)
             raise self.refusal(has_effect=has_effect)
