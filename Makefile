@@ -38,7 +38,7 @@ setup: $(VENV)/.test $(VENV)/.examples ## install the packages for the examples 
 
 # These tests wait less, and each worker needs time to collect them.
 test: WORKERS = 3
-test: $(VENV)/.test ## run the fast tests of all layers
+test: $(VENV)/.test ## run the fast tests of both layers
 	$(PYTEST) $(ARGS)
 
 # `testpaths` in pyproject.toml has only the files of `make test`.
@@ -107,7 +107,7 @@ bench: $(VENV)/.bench ## measure speed; NAME=cluster selects a module of benchma
 # The release check and its parts
 
 release-check: ## run `mutants` and each of the following parts, with logs in build/logs
-	@scripts/run_targets.sh check-package check-versions check-tests check-operations check-etcd \
+	@scripts/run_targets.sh check-package check-versions check-tests check-operations \
 	  mutants check-seeds check-chaos check-power check-files check-crashes check-bit-flips \
 	  check-attacks
 
@@ -125,9 +125,6 @@ check-tests: $(VENV)/.release build/oldest/.test build/newest/.test ## the `rele
 check-operations: $(VENV)/.release ## the runbooks, the console and the files in deploy/
 	$(RUN) pytest tests/external/operations -m release --timeout 600 $(ARGS)
 
-check-etcd: $(VENV)/.release build/patroni/bin/patroni ## etcdctl, Go, Patroni and Kubernetes
-	$(RUN) pytest tests/external/etcd_clients -m release --timeout 600 $(ARGS)
-
 check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=core SEEDS=1000
 	$(MAKE) sim KIND=focused SEEDS=300
@@ -135,7 +132,6 @@ check-seeds: ## new seeds of each kind of simulation
 	$(MAKE) sim KIND=full SEEDS=100
 	$(MAKE) sim KIND=objects SEEDS=100
 	$(MAKE) sim KIND=releases SEEDS=60
-	$(MAKE) sim KIND=coordination SEEDS=20
 
 check-chaos: $(VENV)/.integration ## faults of processes, network and disks, with three nodes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) --sizes 3 --cycles 100 --power-rounds 0 $(ARGS)
@@ -179,7 +175,3 @@ build/newest/.test: pyproject.toml
 	uv venv --clear --python 3.14 build/newest
 	uv pip install --quiet --python build/newest --editable . --group test
 	@touch $@
-
-build/patroni/bin/patroni:
-	uv venv --clear --python "$(PYTHON)" build/patroni
-	uv pip install --quiet --python build/patroni "patroni[etcd3,psycopg2-binary]==4.1.5"

@@ -36,6 +36,8 @@ class Program:
     command: Sequence[str] = (sys.executable, "-m", "benchmarks.node")
     options: Mapping[str, Any] = field(default_factory=dict)
     ports_per_node: int = 1
+    #: The number of writes that a node counts for one lock and its release.
+    writes_per_lock: int = 0
 
 
 class Cluster:
@@ -161,6 +163,8 @@ class Cluster:
         result: Round = await source.call(command, *arguments)
         if command.startswith("write"):
             self.acknowledged += result["acknowledged"]
+        elif command == "lock":
+            self.acknowledged += self.program.writes_per_lock * result["acknowledged"]
         return result
 
     async def measure(

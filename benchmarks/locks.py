@@ -1,21 +1,18 @@
-"""Measure lock and unlock in the cluster of a `State` class, beside the coordination service."""
+"""Measure lock and unlock in the cluster of a `State` class."""
 
 from __future__ import annotations
 
-import statistics
 import sys
 from contextlib import AsyncExitStack
 
-from benchmarks.coordination import SERVERS, Service
-from benchmarks.driver import P50, Cluster, Program
+from benchmarks.driver import Cluster, Program
 from benchmarks.run import Run, create_parser
 
 _NODE = (sys.executable, "-m", "benchmarks.locks_node")
-#: The cluster of each row. The first one is the reference.
-_ROWS: dict[str, tuple[type[Cluster], Program]] = {
-    "coordination service": (Service, SERVERS["raftify"]),
-    "class, thread": (Cluster, Program(_NODE)),
-    "class, subprocess": (Cluster, Program(_NODE, {"subprocess": 1})),
+#: The program of each row.
+_ROWS = {
+    "class, thread": Program(_NODE),
+    "class, subprocess": Program(_NODE, {"subprocess": 1}),
 }
 #: The title of each part, and the number of the tasks that want the lock.
 PARTS = {"free": ("Lock and unlock", 1), "contended": ("Lock and unlock by 8 tasks", 8)}
@@ -31,19 +28,14 @@ async def measure_part(run: Run, part: str, clusters: dict[str, Cluster]) -> Non
             client = await cluster.client()
             table.record(name, await cluster.measure(client, "lock", tasks, run.seconds))
         names.append(names.pop(0))
-    reference, *others = clusters
-    for name in others:
-        pairs = zip(table.rows[name][P50], table.rows[reference][P50], strict=True)
-        ratio = statistics.median(own / other for own, other in pairs)
-        table.remarks[name] = f"{ratio:.2f} times the p50 of the {reference}"
 
 
 async def measure(run: Run) -> None:
     with run.part("locks"):
         async with AsyncExitStack() as stack:
             clusters = {
-                name: await stack.enter_async_context(kind.open(program, run.directory))
-                for name, (kind, program) in _ROWS.items()
+                name: await stack.enter_async_context(Cluster.open(program, run.directory))
+                for name, program in _ROWS.items()
             }
             for part in run.arguments.only:
                 await measure_part(run, part, clusters)

@@ -1,4 +1,4 @@
-"""A member or the client of a class with locks, for `benchmarks.locks`."""
+"""A member or the client of `Locks`, for `benchmarks.locks` and `benchmarks.peers`."""
 
 from __future__ import annotations
 
@@ -8,12 +8,8 @@ from examples.support.children import serve_commands
 from raftify import Client, Locks
 
 
-class Printers(Locks):
-    """It has only locks."""
-
-
 async def run_member(setup: Setup) -> None:
-    async with create_node(Printers, setup) as node:
+    async with create_node(Locks, setup) as node:
 
         async def state() -> dict[str, object]:
             return state_of(node.raft, writes=0)
@@ -22,7 +18,7 @@ async def run_member(setup: Setup) -> None:
 
 
 async def run_client(setup: Setup) -> None:
-    async with Client(Printers, cluster=setup.addresses[setup.index]) as client:
+    async with Client(Locks, cluster=setup.addresses[setup.index]) as client:
 
         async def lock_and_unlock(name: str) -> None:
             async with client.lock(name):

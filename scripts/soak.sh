@@ -24,7 +24,7 @@ run() {
 }
 
 for ((round = 0; SECONDS < 60 * minutes; round++)); do
-  for kind in core focused start full objects releases coordination; do
+  for kind in core focused start full objects releases; do
     run 0 "$python" -m tests.robustness.simulation $kind --first $seed --seeds 20 --quiet
   done
   # Every tenth round adds the runs with real processes, which take much longer.

@@ -3,8 +3,7 @@
 The parts `reads`, `calls`, `threads` and `locks` compare Python clients of raftify and of etcd.
 `records` compares the import and the pages of pydantic records on one member with SQLite. In these
 parts, raftify has a secret, and runs as the manual recommends for production: with child processes.
-A second cluster runs the class on threads, which is the default of `Node`. The part `locks` has no
-class: its only cluster of raftify is the coordination service.
+A second cluster runs the class on threads, which is the default of `Node`.
 
 The parts `fast` and `slow` compare writes of 100 bytes in the leader's process, on the real disk
 and with 1 ms added to each flush. The clusters of a comparison run at the same time, and get the
@@ -23,8 +22,7 @@ from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from benchmarks.coordination import Service
-from benchmarks.driver import RATE, Program
+from benchmarks.driver import RATE, Cluster, Program
 from benchmarks.load import IN_FLIGHT
 from benchmarks.peers import report
 from benchmarks.peers.disk import flush_ms, slow_disk
@@ -37,7 +35,7 @@ from raftify.raft.config.secret import generate_secret
 
 _CLIENTS = (sys.executable, "-m", "benchmarks.peers.clients")
 _RECORDS = (sys.executable, "-m", "benchmarks.peers.records")
-_COORDINATION = (sys.executable, "-m", "benchmarks.coordination_node")
+_LOCKS = (sys.executable, "-m", "benchmarks.locks_node")
 _DELAY_MICROSECONDS = 1000
 
 
@@ -91,7 +89,7 @@ async def compare(run: Run, contenders: Mapping[str, Contender], loads: Sequence
         running = []
         for name, contender in contenders.items():
             cluster = await stack.enter_async_context(
-                Service.open(contender.program, run.directory, contender.members)
+                Cluster.open(contender.program, run.directory, contender.members)
             )
             sources = {load.client: cluster.leader for load in loads}
             for kind in sources.keys() & contender.clients.keys():
@@ -135,12 +133,8 @@ def class_contenders(module: Sequence[str], members: int) -> dict[str, Contender
 
 
 def user_contenders(etcd: System, *, locks: bool) -> dict[str, Contender]:
-    """Return etcd, and the coordination service if `locks` is set, else a `State` class."""
-    if locks:
-        program = Program(with_secret(_COORDINATION), UNTUNED, ports_per_node=2)
-        contenders = {report.PRODUCTION: Contender(program, {"async": program.command})}
-    else:
-        contenders = class_contenders(_CLIENTS, members=3)
+    """Return etcd, and the class `Locks` if `locks` is set, else a class with a table."""
+    contenders = class_contenders(_LOCKS if locks else _CLIENTS, members=3)
     clients = {"async": (*_CLIENTS, "etcd-client"), "threads": (*_CLIENTS, "etcd-threads")}
     return contenders | {report.ETCD: Contender(etcd.program, clients)}
 

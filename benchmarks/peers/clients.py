@@ -11,18 +11,16 @@ import asyncio
 import itertools
 import sys
 from collections.abc import Awaitable, Callable
-from typing import Any
 
 import grpc
 
 from benchmarks.load import PAYLOAD, Round, run_round, run_round_in_threads
+from benchmarks.peers.etcd_calls import etcd_method
 from benchmarks.process import Setup, create_node, run_process, serve, state_of
 from examples.support.children import Handler
 from raftify import Client, State, Table, blocking, command, query
-from raftify.coordination.etcd import etcd_pb2
 
 KEYS = [f"k{number:07}" for number in range(200)]
-_TIMEOUT_SECONDS = 10
 
 
 class Store(State):
@@ -95,17 +93,11 @@ async def run_threads(setup: Setup) -> None:
     await serve_threads(lambda: client.call(Store.increment))
 
 
-def _etcd_method(channel: Any, service: str, name: str) -> Callable[..., Any]:
-    request, response = (getattr(etcd_pb2, name + kind) for kind in ("Request", "Response"))
-    call = channel.unary_unary(f"/{service}/{name}", request.SerializeToString, response.FromString)
-    return lambda **fields: call(request(**fields), timeout=_TIMEOUT_SECONDS)
-
-
 async def run_etcd_client(setup: Setup) -> None:
     channel = grpc.aio.insecure_channel(setup.addresses[setup.index])
-    put, find = (_etcd_method(channel, "etcdserverpb.KV", name) for name in ("Put", "Range"))
-    acquire, release = (_etcd_method(channel, "v3lockpb.Lock", name) for name in ("Lock", "Unlock"))
-    lease = await _etcd_method(channel, "etcdserverpb.Lease", "LeaseGrant")(TTL=3600)
+    put, find = (etcd_method(channel, "etcdserverpb.KV", name) for name in ("Put", "Range"))
+    acquire, release = (etcd_method(channel, "v3lockpb.Lock", name) for name in ("Lock", "Unlock"))
+    lease = await etcd_method(channel, "etcdserverpb.Lease", "LeaseGrant")(TTL=3600)
     keys = itertools.cycle(map(str.encode, KEYS))
 
     async def get(key: str) -> bytes:
@@ -127,7 +119,7 @@ async def run_etcd_client(setup: Setup) -> None:
 
 async def run_etcd_threads(setup: Setup) -> None:
     channel = grpc.insecure_channel(setup.addresses[setup.index])
-    put = _etcd_method(channel, "etcdserverpb.KV", "Put")
+    put = etcd_method(channel, "etcdserverpb.KV", "Put")
     keys = itertools.cycle([key.encode() for key in KEYS])
     await serve_threads(lambda: put(key=next(keys), value=PAYLOAD))
 

@@ -38,7 +38,7 @@ ETCD = System(
     "etcd",
     "Version 3.7 with default settings and without TLS. The Python client calls gRPC directly, "
     "with one connection to the leader. A call is a put of 100 bytes. All locks use one lease.",
-    Program(options=UNTUNED, ports_per_node=2),
+    Program(options=UNTUNED, ports_per_node=2, writes_per_lock=2),
     folder="etcd",
 )
 #: The libraries. Their state machines only count entries.

@@ -102,6 +102,8 @@ spec:
               value: /etc/raftify/secret
           args:
             - serve
+            # The class that the nodes run, as MODULE:CLASS.
+            - raftify:Locks
             - --name=$(POD)
             - --address=$(RAFTIFY_ADDRESS)
             - --cluster=$(MEMBERS)
@@ -133,7 +135,7 @@ spec:
           # No CPU limit: a throttled leader causes elections.
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # Above the largest memory use with the default limits; see docs/explanation/memory.md.
+            # The need depends on the class and its clients; see docs/explanation/memory.md.
             limits: {memory: 4Gi}
           securityContext:
             allowPrivilegeEscalation: false

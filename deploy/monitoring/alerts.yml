@@ -66,13 +66,6 @@ groups:
         annotations:
           summary: Less than 256 MiB are left for new entries
           description: Free disk space or increase lmdb_map_size.
-      - alert: RaftifyDataQuota
-        expr: max by (job, cluster_id) (raftify_coordination_data_bytes / raftify_coordination_quota_bytes) > 0.8
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: The data of the coordination service uses 80 % of its quota
-          description: Delete keys, or raise the quota with raftify-cli quota --set.
       - alert: RaftifySnapshotsFail
         expr: increase(raftify_snapshot_failures_total[10m]) > 2
         for: 5m
@@ -151,13 +144,6 @@ groups:
         annotations:
           summary: The jobs of a command or an effect are paused
           description: Run raftify-cli status, correct the function, and resume or drop its jobs.
-      - alert: RaftifyQueueDeadLetters
-        expr: max by (job, cluster_id, queue) (raftify_coordination_queue_items{state="dead"}) > 0
-        for: 2m
-        labels: {severity: warning}
-        annotations:
-          summary: A queue has dead letters
-          description: Run raftify-cli describe queues, correct the cause, and put the items again or delete them.
       - alert: RaftifyDeadLetters
         expr: max by (job, cluster_id) (raftify_jobs_dead) > 0
         for: 2m

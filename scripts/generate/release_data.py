@@ -29,7 +29,7 @@ from unittest.mock import patch
 
 import time_machine
 
-from raftify import Client, Cluster, Node, Raft, RaftServiceClient, connect, create_client
+from raftify import Client, Node, Raft, RaftServiceClient, create_client
 from raftify.version import VERSION
 from tests.compatibility.programs import (
     MTIME_NS,
@@ -99,23 +99,12 @@ async def fill_jobs(node: Node[Depot], address: str, call: Path) -> None:
             await client.call(Depot.store, "eve", 1)
 
 
-async def fill_coordination(cluster: Cluster, address: str, call: Path) -> None:
-    await cluster.map("prices", int).set("ann", 1, ttl=3600)
-    await cluster.queue("mail", str).put("ann")
-    await cluster.raft.make_snapshot()
-    await cluster.map("prices", int).set("bob", 2)
-    await cluster.queue("mail", str).put("later", delay=3600)
-    with last_call_saved("propose", call):
-        async with connect(address) as client:
-            await client.queue("mail", str).put("eve")
-
-
 async def write_program(program: str, directory: Path, cli: CliProcess) -> None:
     address, stopped = free_address(), directory / "stopped"
     async with open_node(program, address, stopped) as node, AsyncExitStack() as stack:
         raft = node if isinstance(node, Raft) else node.raft
         await raft.ready(timeout=60)
-        if program in ("jobs", "coordination"):
+        if program == "jobs":
             await stack.enter_async_context(node.lock("report", ttl=3600))
         await globals()[f"fill_{program}"](node, address, directory / "call.json")
         shutil.copytree(stopped, directory / "crashed")  # the files that SIGKILL would leave

@@ -29,11 +29,10 @@ from raftify import (
     effect,
     index,
     query,
-    serve,
 )
 
 RELEASES = Path(__file__).with_name("releases")
-PROGRAMS = ("machine", "objects", "jobs", "coordination")
+PROGRAMS = ("machine", "objects", "jobs")
 #: The wall clock while an archive is written.
 WRITTEN = datetime(2026, 1, 1, tzinfo=UTC)
 #: The header with the exact time of a file. The records of a clean stop are used only with it.
@@ -141,7 +140,7 @@ class Depot(Locks):
 
 
 def open_node(program: str, address: str, data_dir: Path) -> AbstractAsyncContextManager[Any]:
-    """Return a `Raft`, a `Node` or a `Cluster`. It is the only member of its cluster."""
+    """Return a `Raft` or a `Node`. It is the only member of its cluster."""
     options: dict[str, Any] = {
         "address": address,
         "cluster": [address],
@@ -151,8 +150,6 @@ def open_node(program: str, address: str, data_dir: Path) -> AbstractAsyncContex
     }
     if program == "machine":
         return Raft.open(Words(), **options)
-    if program == "coordination":
-        return serve(**options)
     return Node(Shop if program == "objects" else Depot, **options)
 
 

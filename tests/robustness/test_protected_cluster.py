@@ -19,13 +19,13 @@ from tests.support.programs import end
 
 ROOT = Path(__file__).resolve().parents[2]
 CLI = ("-m", "raftify.cli.main")
+MACHINE = "tests.support.machines:Tally"
 CLIENT = """
 import pathlib, sys
 from raftify import blocking
 secret = pathlib.Path(sys.argv[2]).read_text() if sys.argv[2:] else None
-with blocking.connect(sys.argv[1], secret=secret, timeout=3600) as cluster:
-    with cluster.lock("report"):
-        print("has the lock")
+with blocking.create_client(sys.argv[1], secret=secret, timeout=3600) as client:
+    print("has applied", client.session().propose(b"report").decode())
 """
 _UNAVAILABLE = 2
 
@@ -67,15 +67,15 @@ async def scenario(directory: Path, stack: AsyncExitStack) -> None:
 
     async def serve(name: str, *options: str) -> Process:
         place = (f"--address={addresses[name]}", f"--data-dir={directory / name}")
-        return await start(name, *CLI, "serve", f"--cluster={cluster}", *place, *options)
+        return await start(name, *CLI, "serve", MACHINE, f"--cluster={cluster}", *place, *options)
 
     await expect(await serve("a"), "raftify-cli secret --output")
     assert not (directory / "a").exists()
     for file in (secret, wrong):
         await expect(await start("client", *CLI, "secret", "--output", file), "wrote a new secret")
     for node in [await serve(name, "--secret-file", secret) for name in "abc"]:
-        await expect(node, "serves the coordination service")
-    await expect(await start("client", "-c", CLIENT, cluster, secret), "has the lock")
+        await expect(node, f"serves {MACHINE}")
+    await expect(await start("client", "-c", CLIENT, cluster, secret), "has applied report:1")
 
     for option, files, reason in (
         (f"--secret-file={wrong}", [wrong], "has another secret"),

@@ -1,24 +1,20 @@
-// A server of etcd, or its Go client. The server is started with the same function as in the etcd program.
+// A server of etcd. It is started with the same function as in the etcd program.
 package main
 
 import (
-	"context"
 	"fmt"
 	"net/url"
 	"strings"
-	"sync/atomic"
 
 	"bench/goload"
-	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/server/v3/embed"
 )
 
-const keys = 10_000
-
 func urls(address string) []url.URL { return []url.URL{{Scheme: "http", Host: address}} }
 
-// runServer uses the first half of the addresses for clients and the second half for peers.
-func runServer(setup goload.Setup) {
+// main uses the first half of the addresses for clients and the second half for peers.
+func main() {
+	setup := goload.ReadSetup()
 	peers := setup.Addresses[len(setup.Addresses)/2:]
 	var members []string
 	for index, address := range peers {
@@ -42,24 +38,4 @@ func runServer(setup goload.Setup) {
 		term := server.Term()
 		return goload.State{Leader: term > 1 && server.Leader() == server.MemberID(), Term: term, Writes: writes}
 	}, nil)
-}
-
-func runClient(leader string) {
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{leader}})
-	goload.Check(err)
-	addCoordinationCommands(client)
-	value := string(goload.Payload)
-	var puts atomic.Uint64
-	goload.Serve(nil, func() error {
-		_, err := client.Put(context.Background(), fmt.Sprintf("k%07d", puts.Add(1)%keys), value)
-		return err
-	})
-}
-
-func main() {
-	if setup := goload.ReadSetup(); setup.Directory == "" {
-		runClient(setup.Addresses[setup.Index])
-	} else {
-		runServer(setup)
-	}
 }

@@ -50,8 +50,8 @@ func ReadSetup() (setup Setup) {
 	return setup
 }
 
-// RunRound measures in the same way as run_round in benchmarks/load.py.
-func RunRound(inFlight int, seconds float64, write func() error) map[string]any {
+// runRound measures in the same way as run_round in benchmarks/load.py.
+func runRound(inFlight int, seconds float64, write func() error) map[string]any {
 	start := time.Now()
 	end := start.Add(time.Duration(seconds * float64(time.Second)))
 	byWorker := make([][]time.Duration, inFlight)
@@ -95,9 +95,6 @@ func RunRound(inFlight int, seconds float64, write func() error) map[string]any 
 	}
 }
 
-// Commands has the additional commands of a program by name.
-var Commands = map[string]func(arguments []any) any{}
-
 // Serve executes commands until the standard input is closed.
 func Serve(state func() State, write func() error) {
 	input, output := json.NewDecoder(os.Stdin), json.NewEncoder(os.Stdout)
@@ -109,17 +106,13 @@ func Serve(state func() State, write func() error) {
 		case "state":
 			result = state()
 		case "write":
-			result = RunRound(int(arguments[0].(float64)), arguments[1].(float64), write)
+			result = runRound(int(arguments[0].(float64)), arguments[1].(float64), write)
 		case "cpu":
 			var usage syscall.Rusage
 			Check(syscall.Getrusage(syscall.RUSAGE_SELF, &usage))
 			result = float64(usage.Utime.Nano()+usage.Stime.Nano()) / 1e9
 		default:
-			command, found := Commands[request[1].(string)]
-			if !found {
-				log.Fatal("unknown command: ", request[1])
-			}
-			result = command(arguments)
+			log.Fatal("unknown command: ", request[1])
 		}
 		Check(output.Encode([]any{request[0], result, nil}))
 	}

@@ -122,21 +122,6 @@ tests:
               description: Free disk space or increase lmdb_map_size.
   - interval: 1m
     input_series:
-      - {series: 'raftify_coordination_data_bytes{job="raftify",cluster_id="good"}', values: '79x60'}
-      - {series: 'raftify_coordination_quota_bytes{job="raftify",cluster_id="good"}', values: '100x60'}
-      - {series: 'raftify_coordination_data_bytes{job="raftify",cluster_id="bad"}', values: '81x60'}
-      - {series: 'raftify_coordination_quota_bytes{job="raftify",cluster_id="bad"}', values: '100x60'}
-    alert_rule_test:
-      - {alertname: RaftifyDataQuota, eval_time: 1m}
-      - alertname: RaftifyDataQuota
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, severity: warning}
-            exp_annotations:
-              summary: The data of the coordination service uses 80 % of its quota
-              description: Delete keys, or raise the quota with raftify-cli quota --set.
-  - interval: 1m
-    input_series:
       - {series: 'raftify_snapshot_failures_total{job="raftify",cluster_id="good"}', values: '0x22 1x38'}
       - {series: 'raftify_snapshot_failures_total{job="raftify",cluster_id="bad"}', values: '0+1x60'}
     alert_rule_test:
@@ -292,20 +277,6 @@ tests:
             exp_annotations:
               summary: The jobs of a command or an effect are paused
               description: Run raftify-cli status, correct the function, and resume or drop its jobs.
-  - interval: 1m
-    input_series:
-      - {series: 'raftify_coordination_queue_items{job="raftify",cluster_id="good",queue="mail",state="ready"}', values: '1x60'}
-      - {series: 'raftify_coordination_queue_items{job="raftify",cluster_id="good",queue="mail",state="dead"}', values: '0x60'}
-      - {series: 'raftify_coordination_queue_items{job="raftify",cluster_id="bad",queue="mail",state="dead"}', values: '1x60'}
-    alert_rule_test:
-      - {alertname: RaftifyQueueDeadLetters, eval_time: 1m}
-      - alertname: RaftifyQueueDeadLetters
-        eval_time: 30m
-        exp_alerts:
-          - exp_labels: {job: raftify, cluster_id: bad, queue: mail, severity: warning}
-            exp_annotations:
-              summary: A queue has dead letters
-              description: Run raftify-cli describe queues, correct the cause, and put the items again or delete them.
   - interval: 1m
     input_series:
       - {series: 'raftify_jobs_dead{job="raftify",cluster_id="good"}', values: '0x60'}

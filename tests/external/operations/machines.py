@@ -22,6 +22,9 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[3]
 DEPLOY = ROOT / "deploy"
+#: The state machine that `Site.writing` needs, and the file of its module.
+KEY_SET = "key_set:KeySet"
+KEY_SET_FILE = Path(__file__).with_name("key_set.py")
 # ssh can enter only namespaces that belong to the operator's user namespace.
 _OPERATOR = "unshare --map-root-user --mount"
 _OTHER = "unshare --mount --pid --kill-child"

@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 import pytest
 
-from raftify import Config, TlsConfig, connect
+from raftify import Config, TlsConfig, create_client
 from raftify.monitoring.prometheus import METRICS
 from raftify.raft.transport.connection.authority import Authority
 from scripts.generate import dashboard
@@ -88,7 +88,8 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
         server = await start_prometheus(stack, tmp_path, [*ports.values()])
         for name, (address, http) in zip("abc", ports.items(), strict=True):
             nodes.append(await stack.enter_async_context(started(
-                Path(sys.executable).with_name("raftify-cli"), "serve", "--address", address,
+                Path(sys.executable).with_name("raftify-cli"), "serve",
+                "tests.external.operations.key_set:KeySet", "--address", address,
                 "--cluster", ",".join(ports), "--data-dir", tmp_path / name, "--http", http,
                 "--certs", authority.issue(name, "member", hosts=["127.0.0.1"]),
                 "--config", tmp_path / "config.toml",
@@ -99,10 +100,11 @@ async def test_all_queries_have_results_and_a_lost_majority_is_noticed(tmp_path:
                 await until(query, partial(has_values, server, query))
 
         await expect("sum(raftify_caught_up) == 3")
-        async with connect([*ports], config=client) as cluster:
+        async with create_client([*ports], config=client) as cluster:
+            session = cluster.session()
             for number in range(100):
-                await cluster.map("numbers", int).set("last", number)
-                await cluster.map("numbers", int).get("last")
+                await session.propose(b"%d" % number)
+                await cluster.query(b"")
         await run(
             Path(sys.executable).with_name("raftify-cli"), "backup", ",".join(ports),
             tmp_path / "backup", "--certs", authority.issue("operator", "admin"),

@@ -10,6 +10,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
@@ -18,7 +19,15 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.external.operations.machines import DEPLOY, ROOT, Machine, Site, wait_until
+from tests.external.operations.machines import (
+    DEPLOY,
+    KEY_SET,
+    KEY_SET_FILE,
+    ROOT,
+    Machine,
+    Site,
+    wait_until,
+)
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
@@ -32,6 +41,12 @@ GUIDE = (ROOT / "docs/guides/operations/containers.md").read_text()
 IMAGE = dict(INSTRUCTIONS)
 STOP = signal.Signals[IMAGE["STOPSIGNAL"]]
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+LOCK = """
+from raftify import Locks, blocking
+
+with blocking.Client(Locks) as client, client.lock("report"):
+    print("has the lock")
+"""
 
 
 def run(program: str, *arguments: str | Path, cwd: Path = ROOT) -> str:
@@ -46,7 +61,7 @@ def run(program: str, *arguments: str | Path, cwd: Path = ROOT) -> str:
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The result of the first stage of the image. pip downloads the dependencies."""
+    """The first stage of the image, with `KeySet`. pip downloads the dependencies."""
     source, target = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("image")
     for name, text in INSTRUCTIONS[1:]:
         if name == "FROM":
@@ -56,6 +71,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
             run("cp", "-r", *files, source / to)
         if name == "RUN":
             run("sh", "-c", text.replace("/opt/raftify", str(target)), cwd=source)
+    shutil.copy(KEY_SET_FILE, sysconfig.get_path("purelib", "venv", {"base": str(target)}))
     return target
 
 
@@ -66,12 +82,19 @@ def site(tmp_path: Path, installed: Path) -> Iterator[Site]:
         yield site
 
 
-def start(site: Site, machine: Machine, arguments: list[str], variables: dict[str, str]) -> None:
+def with_key_set(recipe: Path) -> str:
+    """Return the text of a recipe with another class, which is set as the guide says."""
+    (default,) = re.findall(r"replace `(\S+)` in the file", GUIDE)
+    text = recipe.read_text()
+    assert text.count(default) == 1
+    return text.replace(default, KEY_SET)
+
+
+def start(site: Site, machine: Machine, command: list[str], variables: dict[str, str]) -> None:
     """Start a container with a new IP address. The node is its process 1."""
     machine.ip = next(site.ips)
     machine.environment |= variables
-    arguments = [argument.replace("0.0.0.0", machine.ip) for argument in arguments]
-    machine.start([*json.loads(IMAGE["ENTRYPOINT"]), *arguments])
+    machine.start([word.replace("0.0.0.0", machine.ip) for word in command])
 
 
 def voters(machine: Machine) -> dict[str, int]:
@@ -98,33 +121,53 @@ def test_the_manifests_match_their_schemas() -> None:
     assert run("kubernetes-validate", "--strict", KUBERNETES).count("passed") == 5
 
 
-def test_compose(site: Site) -> None:
-    compose = yaml.safe_load(COMPOSE.read_text())
-    services, secret = compose["services"], compose["secrets"]["raftify"]["file"]
-    machines = {name: site.add(name) for name in services}
-    site.operator.run(re.findall(r"mkdir .*\nraftify-cli secret .*\nchmod .*", GUIDE)[0])
-    for service in services.values():  # these machines share /run
-        assert service["secrets"] == ["raftify"]
-        for name, value in service["environment"].items():
-            if value == "/run/secrets/raftify":
-                service["environment"][name] = str(site.operator.root / secret)
+class Compose:
+    """Does what Compose does with the text of its file."""
 
-    def up() -> None:
-        for name, service in services.items():
+    def __init__(self, site: Site, text: str) -> None:
+        document = yaml.safe_load(text)
+        self.site = site
+        self.services = document["services"]
+        self.secret = document["secrets"]["raftify"]["file"]
+        self.machines = {name: site.add(name) for name in self.services}
+        site.operator.run(re.findall(r"mkdir .*\nraftify-cli secret .*\nchmod .*", GUIDE)[0])
+        for service in self.services.values():  # these machines share /run
+            assert service["secrets"] == ["raftify"]
+            for name, value in service["environment"].items():
+                if value == "/run/secrets/raftify":
+                    service["environment"][name] = str(site.operator.root / self.secret)
+
+    def up(self) -> None:
+        for name, service in self.services.items():
             assert "depends_on" not in service
-            start(site, machines[name], shlex.split(service["command"]), service["environment"])
-            site.publish({machine.ip: [name] for name, machine in machines.items()})
-        for name, machine in machines.items():
-            check = shlex.join(services[name]["healthcheck"]["test"][1:])
+            command = [*service["entrypoint"], *shlex.split(service["command"])]
+            start(self.site, self.machines[name], command, service["environment"])
+            self.site.publish({machine.ip: [name] for name, machine in self.machines.items()})
+        for name, machine in self.machines.items():
+            check = shlex.join(self.services[name]["healthcheck"]["test"][1:])
             machine.run(f"until {check.replace('127.0.0.1', machine.ip)}; do sleep 0.5; done")
 
-    up()
+    def down(self) -> None:
+        for name, service in self.services.items():
+            assert self.machines[name].stop(STOP, int(service["stop_grace_period"][:-1])) == 0
+
+
+def test_compose_serves_locks_by_default(site: Site) -> None:
+    compose = Compose(site, COMPOSE.read_text())
+    compose.up()
+    assert "has the lock\n" in compose.machines["node1"].run(shlex.join(["python", "-c", LOCK]))
+    compose.down()
+
+
+def test_compose(site: Site) -> None:
+    compose = Compose(site, with_key_set(COMPOSE))
+    machines = compose.machines
+    compose.up()
     before = voters(machines["node1"])
-    with site.writing([f"{name}:7171" for name in services], secret):
-        for name, service in services.items():
-            assert machines[name].stop(STOP, int(service["stop_grace_period"][:-1])) == 0
-        empty_volume(machines["node2"], services["node2"]["volumes"][0].split(":")[1])
-        up()
+    with site.writing([f"{name}:7171" for name in machines], compose.secret):
+        compose.down()
+        empty_volume(machines["node2"], compose.services["node2"]["volumes"][0].split(":")[1])
+        compose.up()
         assert [n for n, i in voters(machines["node1"]).items() if i != before[n]] == ["node2"]
 
 
@@ -132,7 +175,7 @@ class StatefulSet:
     """Does what the controller, the kubelet and the name server do with the manifest."""
 
     def __init__(self, site: Site) -> None:
-        documents = yaml.safe_load_all(KUBERNETES.read_text())
+        documents = yaml.safe_load_all(with_key_set(KUBERNETES))
         specs = {(d["kind"], d["metadata"]["name"]): d["spec"] for d in documents}
         self.site, self.spec = site, specs["StatefulSet", "raftify"]
         for selector in (spec.get("selector") or spec["podSelector"] for spec in specs.values()):
@@ -160,7 +203,8 @@ class StatefulSet:
             for item in self.container["env"]:
                 value = item.get("value") or fields[item["valueFrom"]["fieldRef"]["fieldPath"]]
                 variables[item["name"]] = expand(value, variables)
-            start(self.site, pod, [expand(a, variables) for a in self.container["args"]], variables)
+            arguments = [expand(argument, variables) for argument in self.container["args"]]
+            start(self.site, pod, [*json.loads(IMAGE["ENTRYPOINT"]), *arguments], variables)
             if self.spec.get("podManagementPolicy") != "Parallel":
                 self.wait("readinessProbe", pod)
         self.wait("startupProbe", *pods)

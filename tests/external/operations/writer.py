@@ -1,4 +1,4 @@
-"""Writes until its input is closed. Then it checks all keys in the file `acknowledged`."""
+"""Writes to a `KeySet` until its input is closed. Then it checks all keys in `acknowledged`."""
 
 from __future__ import annotations
 
@@ -19,14 +19,14 @@ def main(access: str, *addresses: str) -> None:
         Config(tls=TlsConfig(directory=path)) if path.is_dir() else Config(secret=path.read_text())
     )
     path = Path("acknowledged")
-    with blocking.connect(addresses, config=config) as cluster, path.open("a") as file:
-        keys = cluster.map("keys", str)
+    with blocking.create_client(addresses, config=config) as client, path.open("a") as file:
+        session = client.session()
         while not select([sys.stdin], [], [], 0.05)[0]:
             key = uuid4().hex
             with suppress(RaftifyError):
-                keys.set(key, key)
+                session.propose(key.encode())
                 print(key, file=file, flush=True)
-        lost = set(path.read_text().split()) - {item.value for item in keys.items()}
+        lost = set(path.read_text().split()) - set(client.query(b"").decode().split())
         assert not lost, f"{len(lost)} acknowledged writes are lost"
 
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from raftify import Config, MemStorage, Node, Raft, State, TlsConfig, create_client, serve
+from raftify import Config, MemStorage, Node, Raft, State, TlsConfig, create_client
 from raftify.cli.commands.serve import _load_config
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main, make_parser
 from raftify.cli.options import client_config
@@ -136,7 +136,7 @@ def test_variables_win_over_the_file() -> None:
 
 
 @pytest.mark.parametrize(
-    "command", ["status a:1", "serve --address=a:1 --cluster=a:1 --data-dir=d"]
+    "command", ["status a:1", "serve bank:Bank --address=a:1 --cluster=a:1 --data-dir=d"]
 )
 def test_options_win_over_variables(
     command: str, monkeypatch: pytest.MonkeyPatch, tls: TlsConfig
@@ -195,13 +195,11 @@ def test_other_hosts_need_protection(host: str, tls: TlsConfig) -> None:
         check_protected(Config(tls=optional), addresses)
 
 
-@pytest.mark.parametrize("argument", ["address", "listen_address", "peer_address", "gateway"])
+@pytest.mark.parametrize("argument", ["address", "listen_address", "peer_address"])
 async def test_a_node_refuses_an_open_port_before_it_creates_files(argument: str) -> None:
     options: dict[str, Any] = {"address": LOCAL, "cluster": [LOCAL], "data_dir": "data"}
     options[argument] = "10.0.0.1:7172"
-    starts: list[Any] = [serve]
-    if argument != "gateway":
-        starts += [lambda **o: Raft.open(Tally(), **o), lambda **o: Node(Empty, **o)]
+    starts: list[Any] = [lambda **o: Raft.open(Tally(), **o), lambda **o: Node(Empty, **o)]
     for start in starts:
         with pytest.raises(ConfigError, match=r"anyone who reaches 10\.0\.0\.1:7172"):
             async with start(**options):

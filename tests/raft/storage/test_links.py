@@ -62,7 +62,9 @@ def test_no_file_is_opened_through_a_link(
         lambda: set_aside_log(data),
         lambda: take_back_log(data, data / "old-1"),
         lambda: run("recover", str(data), "--yes"),
-        lambda: run("serve", "--address=a:1", "--cluster=a:1", f"--data-dir={data}"),
+        lambda: run(
+            "serve", "raftify:Locks", "--address=a:1", "--cluster=a:1", f"--data-dir={data}"
+        ),
     ]
     paths = [*data.rglob("*"), *archive.rglob("*")]
     assert {"LOCK", "ORIGIN", "snapshots", "old-1", "CLEAN"} < {path.name for path in paths}

@@ -13,13 +13,12 @@ import pytest
 from google.protobuf import descriptor_pb2
 from google.protobuf.descriptor import FileDescriptor
 
-from raftify.coordination.etcd import etcd_pb2
 from raftify.raft.wire import eraftpb_pb2, raft_service_pb2, raft_service_pb2_grpc
 
 protoc = import_module("grpc_tools.protoc")
 
 ROOT = Path(__file__).parents[3]
-MODULES = {module.DESCRIPTOR.name: module for module in (eraftpb_pb2, raft_service_pb2, etcd_pb2)}
+MODULES = {module.DESCRIPTOR.name: module for module in (eraftpb_pb2, raft_service_pb2)}
 
 
 def compiled(proto: str, directory: Path) -> descriptor_pb2.FileDescriptorProto:
@@ -144,15 +143,13 @@ import sys
 from google.protobuf import descriptor_pb2, descriptor_pool
 
 def import_raftify():
-    import raftify, raftify.coordination.etcd.methods, raftify.raft.wire.health
+    import raftify, raftify.raft.wire.health
 
 def add_foreign_definitions():
     import grpc_health.v1.health_pb2_grpc
     for name, package, message in [
         ("eraftpb.proto", "eraftpb", "Entry"),
         ("raft_service.proto", "raft_service", "Empty"),
-        ("etcd.proto", "etcdserverpb", "RangeRequest"),
-        ("kv.proto", "mvccpb", "KeyValue"),
     ]:
         file = descriptor_pb2.FileDescriptorProto(name=name, package=package)
         file.message_type.add(name=message)
@@ -166,6 +163,6 @@ for step in sys.argv[1:]:
 @pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.parametrize("steps", [*permutations(["add_foreign_definitions", "import_raftify"])])
-def test_a_program_can_have_its_own_definitions_of_raft_and_etcd(steps: tuple[str, ...]) -> None:
+def test_a_program_can_have_its_own_definitions_of_raft_and_health(steps: tuple[str, ...]) -> None:
     """A process has one pool of descriptors, in which each file and type name must be unique."""
     subprocess.run([sys.executable, "-c", FOREIGN_DEFINITIONS, *steps], check=True)

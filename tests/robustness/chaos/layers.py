@@ -1,4 +1,4 @@
-"""The same key-value store on each of the three layers, so that one workload tests all of them.
+"""The same key-value store on both layers, so that one workload tests them.
 
 A write is an entry of `Write`: a put or a compare-and-set, with the name of its client and a
 number. Each layer stores the value and counts the write in one atomic change. The test compares
@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from typing import Any, NamedTuple
 
-from raftify import Cluster, Node, Raft, State, Table, command, serve
+from raftify import Node, Raft, State, Table, command
 from tests.robustness.chaos.state_machine import Registers
 
 #: How often each write was applied, by client and number.
@@ -126,41 +126,6 @@ class ObjectsLayer(Layer):
         return await self._node.read(read_all)
 
 
-#: A write to a key: its client, its number, and the value of the key after it.
-_Applied = tuple[str, int, str | None]
-
-
-class CoordinationLayer(Layer):
-    """A map of the coordination service.
-
-    A map cannot change two keys atomically. So each key has the list of all its writes.
-    """
-
-    def __init__(self, service: Cluster) -> None:
-        self.raft = service.raft
-        self._map = service.map("writes", list[_Applied])
-
-    async def get(self, key: str) -> str | None:
-        return _last_value(await self._map.get(key))
-
-    async def write(self, request: Request) -> bool:
-        def append(writes: list[_Applied] | None) -> list[_Applied]:
-            current = _last_value(writes)
-            value = request.value if request.succeeds(current) else current
-            return [*(writes or []), (request.client, request.number, value)]
-
-        # No two writes have the same value.
-        return _last_value(await self._map.update(request.key, append)) == request.value
-
-    async def dump(self) -> tuple[object, Counts]:
-        items = await self._map.items()
-        return items, Counts((client, number) for i in items for client, number, _ in i.value)
-
-
-def _last_value(writes: list[_Applied] | None) -> str | None:
-    return writes[-1][2] if writes else None
-
-
 @asynccontextmanager
 async def _open_state_machine(**options: Any) -> AsyncIterator[Layer]:
     async with Raft.open(Registers(), **options) as raft:
@@ -173,16 +138,9 @@ async def _open_objects(**options: Any) -> AsyncIterator[Layer]:
         yield ObjectsLayer(node)
 
 
-@asynccontextmanager
-async def _open_coordination(**options: Any) -> AsyncIterator[Layer]:
-    async with serve(**options) as service:
-        yield CoordinationLayer(service)
-
-
 #: Takes the arguments of `Raft.open`, and runs a member during its block.
 OpenLayer = Callable[..., AbstractAsyncContextManager[Layer]]
 LAYERS: dict[str, OpenLayer] = {
     "state-machine": _open_state_machine,
     "objects": _open_objects,
-    "coordination": _open_coordination,
 }

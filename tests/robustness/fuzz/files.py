@@ -15,7 +15,6 @@ from unittest.mock import Mock
 from warnings import catch_warnings
 
 from raftify import errors
-from raftify.coordination.store.operations import DeleteRange, Put
 from raftify.core.types import Entry
 from raftify.objects.store.replica import Replica
 from raftify.raft import sessions
@@ -25,7 +24,6 @@ from raftify.raft.transport.connection import authority
 from raftify.raft.transport.incoming.snapshot_receiver import IncomingSnapshot
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.records import SnapshotDescriptor, decode_membership
-from tests.robustness.fuzz.coordination import Member
 from tests.robustness.fuzz.inputs import (
     chance,
     changed_msgpack,
@@ -36,6 +34,7 @@ from tests.robustness.fuzz.inputs import (
     steps,
 )
 from tests.robustness.fuzz.objects import filled_shop
+from tests.robustness.fuzz.sessions import Member
 
 _SECRETS = ",".join([secret._encode(bytes(32))] * 2).encode()
 
@@ -43,11 +42,11 @@ _SECRETS = ",".join([secret._encode(bytes(32))] * 2).encode()
 def snapshots(random: Random) -> None:
     """A snapshot or a backup is accepted, or rejected with a typed error."""
     with suppress(errors.StorageError, errors.ConfigError, errors.MalformedMessage):
-        random.choice((_coordination, _records, _chunks, _backup))(random)
+        random.choice((_sessions, _records, _chunks, _backup))(random)
 
 
 def _changed_blocks(random: Random, snapshot: bytes) -> bytes:
-    """Both kinds of snapshots have a line, and then MessagePack arrays after their sizes."""
+    """A snapshot of records has a line, and then MessagePack arrays after their sizes."""
     line, _, rest = snapshot.partition(b"\n")
     result = line + b"\n"
     while rest:
@@ -58,20 +57,10 @@ def _changed_blocks(random: Random, snapshot: bytes) -> bytes:
     return damaged(random, result, 0.1)
 
 
-@cache
-def _coordination_snapshot() -> bytes:
-    machine = Member().machine
-    machine.state.request_lock("a", 1, 1, b"")
-    machine.state.set_gateway(1, "a:1")
-    machine.state.put(Put(b"a"))
-    machine.state.delete(DeleteRange(b"a"))
-    return machine.snapshot()
-
-
-def _coordination(random: Random) -> None:
+def _sessions(random: Random) -> None:
     table = damaged(random, message(random, pb.SessionTable).SerializeToString())
     header = damaged(random, sessions.file_header(table), 0.1)
-    Member(header + _changed_blocks(random, _coordination_snapshot())).snapshot()
+    Member(header + key(random)).snapshot()
 
 
 def _records(random: Random) -> None:

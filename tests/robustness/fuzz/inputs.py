@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from functools import cache
 from io import BytesIO
 from random import Random
-from types import NoneType, UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from types import NoneType
+from typing import Any, get_args
 
 from google.protobuf.descriptor import FieldDescriptor
 from msgspec import MsgspecError, Raw, msgpack
@@ -72,55 +71,38 @@ def text(random: Random) -> str:
     return random.choice(_TEXTS if chance(random, 0.4) else _TEXTS[:2])
 
 
-def key(random: Random, known: Sequence[bytes] = ()) -> bytes:
+def key(random: Random) -> bytes:
     if chance(random, 0.05):
         return some_bytes(random, 31)
-    return random.choice(known if known and chance(random, 0.4) else _KEYS)
+    return random.choice(_KEYS)
 
 
-_hints = cache(get_type_hints)
-
-
-def value(random: Random, hint: Any, known: Sequence[bytes] = (), depth: int = 0) -> Any:
-    """Return a value of the type `hint`. Its bytes are often among the `known` ones."""
-    kind, parts = get_origin(hint) or hint, get_args(hint)
-    if kind is Literal:
-        return random.choice(parts)
-    if kind in (Union, UnionType):
-        return value(random, parts[-1] if depth > 8 else random.choice(parts), known, depth + 1)
-    if kind in (list, tuple):
-        count = random.randrange(1 if depth > 6 else 4)
-        return kind(value(random, parts[0], known, depth + 1) for _ in range(count))
-    if hasattr(kind, "_fields"):
-        hints, defaults = _hints(kind), kind._field_defaults
-        names = [n for n in hints if n not in defaults or chance(random, min(1.5 / len(hints), 1))]
-        if {*defaults.values()} == {None}:  # exactly one field is valid
-            names = [random.choice([*hints])]
-            hints = {name: get_args(hints[name])[0] for name in names}
-        return kind(**{name: value(random, hints[name], known, depth + 1) for name in names})
+def value(random: Random, hint: Any) -> Any:
+    """Return a value of the type `hint`, which is a scalar type or a union of such types."""
     scalars: dict[object, Callable[[], object]] = {
         NoneType: lambda: None,
         bool: lambda: chance(random, 0.5),
         int: lambda: -(number(random) >> 1) if chance(random, 0.05) else number(random),
         float: lambda: random.choice(_FLOATS if chance(random, 0.3) else _FLOATS[:4]),
         str: lambda: text(random),
-        bytes: lambda: key(random, known),
+        bytes: lambda: key(random),
     }
+    kind = random.choice(kinds) if (kinds := get_args(hint)) else hint
     return scalars[kind]()
 
 
-def message(random: Random, kind: Any, known: Sequence[bytes] = ()) -> Any:
+def message(random: Random, kind: Any) -> Any:
     """Return a protobuf message of the class `kind`."""
     result = kind()
-    _fill(random, result, known, 0)
+    _fill(random, result, 0)
     return result
 
 
-def _fill(random: Random, wire: Any, known: Sequence[bytes], depth: int) -> None:
+def _fill(random: Random, wire: Any, depth: int) -> None:
     fields = wire.DESCRIPTOR.fields
     chosen = [random.choice([*oneof.fields]) for oneof in wire.DESCRIPTOR.oneofs]
     for field in fields:
-        if field in chosen or field.name == "key":  # most requests are invalid without them
+        if field in chosen:  # most requests are invalid without them
             is_set = not chance(random, 0.03)
         else:
             is_set = not field.containing_oneof and chance(random, min(2 / len(fields), 0.7))
@@ -129,11 +111,11 @@ def _fill(random: Random, wire: Any, known: Sequence[bytes], depth: int) -> None
         place = getattr(wire, field.name)
         for _ in range(random.randint(1, 3) if field.is_repeated else 1):
             if field.message_type and depth < 6:
-                _fill(random, place.add() if field.is_repeated else place, known, depth + 1)
+                _fill(random, place.add() if field.is_repeated else place, depth + 1)
             elif field.is_repeated and not field.message_type:
-                place.append(_scalar(random, field, known))
+                place.append(_scalar(random, field))
             elif not field.message_type:
-                setattr(wire, field.name, _scalar(random, field, known))
+                setattr(wire, field.name, _scalar(random, field))
 
 
 def change_message(random: Random, wire: Any) -> None:
@@ -156,10 +138,10 @@ def change_message(random: Random, wire: Any) -> None:
         setattr(wire, field.name, _scalar(random, field, ()))
 
 
-def _scalar(random: Random, field: Any, known: Sequence[bytes]) -> object:
+def _scalar(random: Random, field: Any) -> object:
     match field.cpp_type:
         case FieldDescriptor.CPPTYPE_STRING:
-            return key(random, known) if field.type == field.TYPE_BYTES else text(random)
+            return key(random) if field.type == field.TYPE_BYTES else text(random)
         case FieldDescriptor.CPPTYPE_BOOL:
             return True
         case FieldDescriptor.CPPTYPE_ENUM:
@@ -237,6 +219,8 @@ def _any_plain(random: Random, old: Any, *, is_json: bool) -> Any:
             return Raw(random.choice(_MSGPACK))
         case 2 | 3 if not is_json:
             data = random.choice((b"", b"tuple", b"set", b"frozenset", b"sNaN", b"\x7f" * 2000))
-            extension = msgpack.Ext(random.randrange(16), key(random, [data]))
+            extension = msgpack.Ext(
+                random.randrange(16), data if chance(random, 0.4) else key(random)
+            )
             return [extension, old] if chance(random, 0.5) else extension
     return value(random, None | bool | int | float | str)

@@ -9,8 +9,8 @@ from random import Random
 #: By the name of its function: the module of a target, and a pattern for the modules whose
 #: branches guide the fuzzer. Instrumented code is slow, and others would hide the progress.
 TARGETS = {
-    "commands": ("coordination", r"coordination\.store|raft\.sessions"),
-    "session_table": ("coordination", r"raft\.sessions"),
+    "session_entries": ("sessions", r"raft\.sessions"),
+    "session_table": ("sessions", r"raft\.sessions"),
     "locks": ("locks", r"objects\.(leader\.calls\.fences|state\.bases\.locks)"),
     "executor": (
         "objects",
@@ -24,13 +24,12 @@ TARGETS = {
         "cluster",
         r"objects\.(api\.member|jobs|store|watch|leader\.(pipeline|shapes|calls|corrections))",
     ),
-    "etcd": ("cluster", r"coordination\.(etcd|store)"),
     "administration": ("cluster", r"\.membership\.|raft\.peers|node\.service|loop\.(conf|prop)"),
     "answers": ("cluster", r"raft\.client|node\.start|raft\.peers|remote_node"),
     "protobuf": ("wire", r"raft\.wire|confchange_codec|raft\.peers"),
     "metadata": ("wire", r"protocol\.handshake|raft\.peers"),
     "core": ("wire", r"raftify\.core"),
-    "results": ("responses", r"objects\.(watch|values\.(keys|json))|\.protocol|\.entries"),
+    "results": ("responses", r"objects\.(watch|values\.(keys|json))|\.entries"),
     "command_line": ("responses", r"cli\.|wire\.report|cluster_status|values\.(keys|json)"),
     "snapshots": ("files", r"store\.(snapshot|replica)|raft\.sessions|backup_file|_receiver"),
     "export": ("export", r"cli\.export|objects\.(api\.backup|upgrades|values\.(json|keys|shape))"),

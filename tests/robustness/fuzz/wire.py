@@ -22,7 +22,7 @@ from raftify.raft.transport.protocol import handshake
 from raftify.raft.wire import codec, framing, health, records
 from raftify.raft.wire import eraftpb_pb2 as epb
 from raftify.raft.wire import raft_service_pb2 as pb
-from tests.robustness.fuzz.inputs import chance, damaged, message, number, steps, text, value
+from tests.robustness.fuzz.inputs import chance, damaged, key, message, number, steps, text
 from tests.support.attacks.checksum import with_checksum
 from tests.support.attacks.fuzz_data import fuzzed_message
 from tests.support.core.memory_storage import MemoryStorage
@@ -97,7 +97,7 @@ def protobuf(random: Random) -> None:
 def _entries(random: Random) -> None:
     """The fast path for consecutive entries agrees with protobuf."""
     term, first = number(random), min(number(random) + 125, 2**64 - 9)
-    entries = [Entry(term=term, index=first + i, data=value(random, bytes)) for i in range(9)]
+    entries = [Entry(term=term, index=first + i, data=key(random)) for i in range(9)]
     encoded = [damaged(random, item, 0.1) for item in codec.encode_entries(entries)]
     with suppress(errors.MalformedMessage):
         assert codec.decode_entries(encoded) == [*map(codec.decode_entry, encoded)]
@@ -187,7 +187,7 @@ def _local_event(random: Random, node: RawNode) -> None:
         case 1:
             node.propose(b"", b"data")
         case 2:
-            node.read_index(value(random, bytes))
+            node.read_index(key(random))
         case 3:
             node.propose_conf_change(b"", decode_conf_change_v2(_change(random)))
         case _:

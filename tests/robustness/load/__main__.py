@@ -1,7 +1,7 @@
 """A long load test with real processes: `python -m tests.robustness.load --minutes 40`.
 
-Each layer has a cluster of three members and a client process, and all layers run at the same time.
-A client writes and reads at a fixed rate. The upper layers also have timers, watches and locks (see
+Each layer has a cluster of three members and a client process, and both run at the same time.
+A client writes and reads at a fixed rate. The `State` class also has timers and watches (see
 `tests/robustness/load/workloads.py`). The members create snapshots and compact their logs every few
 seconds. In the last sixth of the time, one member after the other is killed or stopped, and
 restarted. Every few seconds, the program records memory, disk usage, descriptors, threads and tasks
@@ -334,7 +334,7 @@ def main() -> int:
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--minutes", type=positive, default=40.0)
-    parser.add_argument("--layer", choices=WORKLOADS, help="by default, all layers")
+    parser.add_argument("--layer", choices=WORKLOADS, help="by default, both layers")
     parser.add_argument("--writes", type=count, default=40, help="per second")
     parser.add_argument("--reads", type=count, default=8, help="per second")
     parser.add_argument("--results", type=Path, default=Path("bench-results"))

@@ -14,7 +14,6 @@ KINDS = {
     "start": "tests.raft.node.start.lifecycle_run",
     "objects": "tests.robustness.simulation.objects.cluster_run",
     "releases": "tests.robustness.simulation.objects.release_run",
-    "coordination": "tests.coordination.fault_run",
 }
 
 

@@ -6,14 +6,11 @@ import asyncio
 from argparse import Namespace
 from dataclasses import replace
 from typing import Any
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock
 
 import pytest
 
 from raftify.cli.commands.cluster import _remove
-from raftify.coordination.etcd import etcd_pb2 as pb
-from raftify.coordination.etcd.election import lock
-from raftify.coordination.store.operations import StoredKey
 from raftify.core.types import ConfState
 from raftify.errors import ConfChangeRejected, NoLeader, OutcomeUnknown
 from raftify.raft.api import join_leave
@@ -92,14 +89,3 @@ async def test_a_removal_with_a_block_on_the_command_line(cluster: SimulatedClus
     async with cluster.client() as client:
         with pytest.raises(OutcomeUnknown, match=r"machines were blocked, but .* no voter"):
             await _remove(client, arguments)
-
-
-@virtual_time
-async def test_a_lock_of_etcd_that_cannot_delete_its_key() -> None:
-    own = StoredKey(b"a/1")._replace(create_revision=3, mod_revision=3, version=1)
-    added = Mock(results=[None, Mock(kvs=[own]), Mock(kvs=[StoredKey(b"a/2")])])
-    call = Mock()
-    call.writer().call = AsyncMock(side_effect=[added, NoLeader()])
-    call.member.node.read = AsyncMock(side_effect=NoLeader())
-    with pytest.raises(OutcomeUnknown, match="may still exist"):
-        await lock(call, pb.LockRequest(name=b"a", lease=1))

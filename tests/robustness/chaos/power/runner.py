@@ -59,7 +59,7 @@ class PowerRun(ChaosRun):
 
     async def _run_on(self, cluster: Cluster, names: Sequence[str]) -> None:
         await cluster.form(self.findings.size)
-        # The upper layers accept no plain entries, so all clients write through their member.
+        # A `State` class accepts no plain entries, so all clients write through their member.
         await self._run_faults(cluster, Workload(cluster, None, self._random), names)
 
     async def _inject(self, context: RunContext, name: str) -> None:

@@ -27,7 +27,7 @@ def run_chaos(results: Path, *arguments: str) -> subprocess.CompletedProcess[str
 def test_acknowledged_writes_survive_a_power_cut_of_all_members(tmp_path: Path) -> None:
     """Three real processes lose all data that they have not synced. It needs root and /dev/fuse.
 
-    All layers use the same log. `make chaos` tests each of them.
+    Both layers use the same log. `make chaos` tests each of them.
     """
     result = run_chaos(tmp_path, "--layers", "objects", "--only", "power cut of all: writes")
     if result.returncode == 2 and "cannot test power cuts" in result.stdout:
