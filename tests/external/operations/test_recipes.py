@@ -152,10 +152,11 @@ class Compose:
             assert self.machines[name].stop(STOP, int(service["stop_grace_period"][:-1])) == 0
 
 
-def test_compose_serves_locks_by_default(site: Site) -> None:
+def test_compose_serves_locks_by_default(site: Site, installed: Path) -> None:
     compose = Compose(site, COMPOSE.read_text())
     compose.up()
-    assert "has the lock\n" in compose.machines["node1"].run(shlex.join(["python", "-c", LOCK]))
+    program = shlex.join([str(installed / "bin/python"), "-c", LOCK])
+    assert "has the lock\n" in compose.machines["node1"].run(program)
     compose.down()
 
 

@@ -128,14 +128,14 @@ def change_message(random: Random, wire: Any) -> None:
         wire.ClearField(field.name)
     elif field.message_type and field.is_repeated:
         if not place or chance(random, 0.2):
-            _fill(random, place.add(), (), 0)
+            _fill(random, place.add(), 0)
         change_message(random, random.choice([*place]))
     elif field.message_type:
         change_message(random, place)
     elif field.is_repeated:
-        place.append(_scalar(random, field, ()))
+        place.append(_scalar(random, field))
     else:
-        setattr(wire, field.name, _scalar(random, field, ()))
+        setattr(wire, field.name, _scalar(random, field))
 
 
 def _scalar(random: Random, field: Any) -> object:
