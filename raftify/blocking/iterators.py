@@ -6,9 +6,9 @@ from collections.abc import Generator
 from typing import Any
 
 from raftify.blocking.loop_thread import run
-from raftify.concurrency import watch
-from raftify.concurrency.watch import ClosableIterator, T
 from raftify.errors import RaftifyError
+from raftify.objects.watch import iterator
+from raftify.objects.watch.iterator import ClosableIterator, T
 
 
 class BlockingIterator(Generator[T, None, None]):
@@ -48,7 +48,7 @@ class BlockingIterator(Generator[T, None, None]):
 class ClusterWatch(BlockingIterator[T]):
     """An iterator over the changes in a cluster; see `raftify.ClusterWatch`."""
 
-    _values: watch.ClusterWatch[T]
+    _values: iterator.ClusterWatch[T]
 
     @property
     def is_connected(self) -> bool:

@@ -15,7 +15,7 @@ import threading
 from typing import Any
 
 from raftify.blocking.wrappers import describe
-from raftify.concurrency.leases.lease import Lease
+from raftify.objects.locks.lease import Lease
 
 
 def direct(member: property) -> property:

@@ -29,7 +29,7 @@ from typing import BinaryIO, Final, TypeAlias, cast
 from raftify.core.types import ConfChangeTransition, ConfChangeType, ConfChangeV2, Entry, EntryType
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import signature_of
-from raftify.errors.failures import place_of, with_place
+from raftify.errors.tracebacks import place_of, with_place
 from raftify.raft.node.apply.applier import EMPTY_PROPOSAL
 from raftify.raft.node.loop.conf_applier import decode_change
 from raftify.raft.node.status.report import (

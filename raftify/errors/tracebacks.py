@@ -34,9 +34,11 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import dropwhile
-from pathlib import Path
+from pathlib import Path, PurePath
 from types import FrameType, FunctionType, TracebackType
 from typing import Any, Final, NamedTuple
+
+from raftify.errors.text import short_line
 
 #: A longer stack loses its middle. Sentry drops a stack with more than 100 frames completely.
 _MAX_FRAMES: Final = 80
@@ -44,6 +46,8 @@ _MAX_FRAMES: Final = 80
 _MAX_ERRORS: Final = 32
 _MAX_NOTES: Final = 8
 _MAX_CHARACTERS: Final = 4000
+#: A text with a place is cut to these bytes, so that the place fits into the error of a job.
+_TEXT_BYTES: Final = 900
 _RAFTIFY: Final = f"{Path(__file__).parent.parent}{os.sep}"
 #: The file name of the functions that raftify generates.
 GENERATED_FILE: Final = "<raftify>"
@@ -310,3 +314,20 @@ def _copy(error: BaseException, seen: set[int]) -> ErrorCopy:
         copy.context = copy_linked(error.__context__)
     copy.members = [*filter(None, map(copy_linked, _members_of(error)))]
     return copy
+
+
+def place_of(error: BaseException, function: Callable[..., object] | None = None) -> str:
+    """Return the place of `error` in the user's code, such as "shop.py:12", or "".
+
+    If the stack has no frame of that code, the place is the definition of `function`.
+    """
+    return format_place(user_frame(stack_of(error)) or definition_frame(function))
+
+
+def format_place(frame: Frame | None) -> str:
+    return f"{safe_text(PurePath(frame.file).name, 60)}:{frame.line}" if frame else ""
+
+
+def with_place(text: str, place: str) -> str:
+    """Return the message of an error for a caller or a job, with `place` unless it is empty."""
+    return f"{short_line(text, _TEXT_BYTES)} (at {place})" if place else text

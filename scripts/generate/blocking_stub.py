@@ -14,7 +14,7 @@ from typing import Any, get_args, get_overloads
 
 from raftify import blocking
 from raftify.blocking.wrappers import FORMS, ContextWrapper
-from raftify.concurrency.leases.locks import FairLock
+from raftify.objects.locks.locks import FairLock
 
 STUB = Path(blocking.__file__).with_suffix(".pyi")
 HEADER = """\

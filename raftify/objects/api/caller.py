@@ -41,7 +41,6 @@ from weakref import WeakKeyDictionary
 
 from msgspec import msgpack
 
-from raftify.concurrency.watch import ClusterWatch, Contact
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -68,6 +67,7 @@ from raftify.objects.store.replica import Replica
 from raftify.objects.tracing.spans import may_trace, start_span
 from raftify.objects.watch.change import Change, watched_keys
 from raftify.objects.watch.history import WatchRequest, WatchUpdate, watch_request
+from raftify.objects.watch.iterator import ClusterWatch, Contact
 from raftify.objects.watch.remote import decode_update, follow_cluster
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient

@@ -1,6 +1,6 @@
 """The client of the locks of a `State` class: `StateLock`, `HeldLock` and their backend.
 
-`concurrency/leases/` has the renewal, the `with` block and the rules of a wait, which the
+`objects/locks/` has the renewal, the `with` block and the rules of a wait, which the
 coordination service shares. This module connects them to the commands of `Locks`
 (`state/bases/locks.py`). A `HeldLock` adds a fence to each call (`leader/calls/fences.py`).
 
@@ -32,10 +32,6 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, 
 from weakref import WeakValueDictionary
 
 from raftify.concurrency.backoff import Backoff
-from raftify.concurrency.leases.backend import LOGGER, BlockEnd, LeaseBackend, is_temporary
-from raftify.concurrency.leases.lease import Lease, LeaseValidity
-from raftify.concurrency.leases.locks import FairLock, LockRequest
-from raftify.concurrency.leases.waits import MIN_TTL, check_seconds
 from raftify.errors import (
     LeaseLost,
     LocalApplyPending,
@@ -45,6 +41,10 @@ from raftify.errors import (
     RaftifyError,
 )
 from raftify.objects.leader.calls.fences import fence_header
+from raftify.objects.locks.backend import LOGGER, BlockEnd, LeaseBackend, is_temporary
+from raftify.objects.locks.lease import Lease, LeaseValidity
+from raftify.objects.locks.locks import FairLock, LockRequest
+from raftify.objects.locks.waits import MIN_TTL, check_seconds
 from raftify.objects.state.bases.locks import (
     MAX_TTL,
     SECRET_BYTES,

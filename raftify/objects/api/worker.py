@@ -49,8 +49,8 @@ from raftify.errors import (
     Rejected,
 )
 from raftify.errors.arguments import MAX_SECONDS, short_repr
-from raftify.errors.failures import Failure, Repetitions, describe_omitted
 from raftify.errors.text import line_logger, short_line
+from raftify.objects.failures import Failure, Repetitions, describe_omitted
 from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRuns, is_async
 from raftify.objects.jobs.steps import EndEffect
 from raftify.objects.jobs.workers.due_jobs import due_jobs_request

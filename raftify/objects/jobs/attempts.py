@@ -46,8 +46,9 @@ from msgspec import structs
 
 from raftify.concurrency.wall_clock import is_unset
 from raftify.errors import RaftifyError
-from raftify.errors.failures import Failure, Repetitions, describe_omitted, with_place
 from raftify.errors.text import short_line
+from raftify.errors.tracebacks import with_place
+from raftify.objects.failures import Failure, Repetitions, describe_omitted
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure, EffectLimits

@@ -34,7 +34,8 @@ from typing import Final, Protocol
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import InterruptibleExecutor
 from raftify.errors import RaftifyError
-from raftify.errors.failures import log_stack, with_place
+from raftify.errors.tracebacks import with_place
+from raftify.objects.failures import log_stack
 from raftify.objects.leader.executor import Batch, Executor, ExecutorJob, Request
 from raftify.objects.state.context import Interrupted, Overdue
 from raftify.objects.state.definition import Definition

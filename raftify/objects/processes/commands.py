@@ -47,7 +47,7 @@ from msgspec import DecodeError, Struct, msgpack, structs
 from raftify.concurrency.files import limit_advice
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable, StorageCorrupted, StorageError
-from raftify.errors.failures import with_place
+from raftify.errors.tracebacks import with_place
 from raftify.objects.leader.executor import IDLE, Batch, Executor, ExecutorJob, Request
 from raftify.objects.leader.pauses import session_and_command
 from raftify.objects.leader.threads import Threads

@@ -34,7 +34,7 @@ from msgspec import Struct, msgpack
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import ConfigError
-from raftify.errors.failures import log_failure
+from raftify.objects.failures import log_failure
 from raftify.objects.jobs.attempts import limits_of
 from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRuns
 from raftify.objects.jobs.steps import EndEffect

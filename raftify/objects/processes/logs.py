@@ -36,8 +36,8 @@ from typing import Any, Final, TypeVar
 
 from msgspec import MsgspecError, Struct, msgpack
 
-from raftify.errors.failures import Failure, FailureLog, Failures
 from raftify.errors.tracebacks import ErrorCopy, safe_text
+from raftify.objects.failures import Failure, FailureLog, Failures
 from raftify.objects.processes.channel import frame, receive
 from raftify.objects.tracing.child import forward_spans
 from raftify.objects.tracing.forwarding import ChildSpans, EndOfChild, SpanMessage

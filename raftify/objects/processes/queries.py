@@ -60,8 +60,8 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
 )
-from raftify.errors.failures import add_place
 from raftify.errors.responses import response_too_large
+from raftify.objects.failures import add_place
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.leader.shapes import ShapeView
 from raftify.objects.processes.channel import frame, is_readable, receive

@@ -64,8 +64,8 @@ from raftify.concurrency.files import limit_advice
 from raftify.concurrency.processes.subprocesses import ClassReference
 from raftify.concurrency.tasks import settle
 from raftify.errors import CodeUnavailable, ConfigError
-from raftify.errors.failures import log_stack, with_place
-from raftify.errors.tracebacks import build_traceback, from_user_code, parse_stack
+from raftify.errors.tracebacks import build_traceback, from_user_code, parse_stack, with_place
+from raftify.objects.failures import log_stack
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.processes.channel import Channel
 from raftify.objects.processes.code import ClassCode, EffectCode, shapes_of
@@ -223,7 +223,7 @@ class Child:
         return ending
 
     def log_end(self, ending: Ending, label: str, *, timeout: str = "") -> str:
-        """Log one error with the stack. Its repetitions are limited (`errors/failures.py`).
+        """Log one error with the stack. Its repetitions are limited (`objects/failures.py`).
 
         The open spans of the child get the same error.
 

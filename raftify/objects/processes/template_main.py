@@ -61,7 +61,7 @@ from msgspec import msgpack
 
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.concurrency.processes.subprocesses import load_class
-from raftify.errors.failures import log_failure
+from raftify.objects.failures import log_failure
 from raftify.objects.processes.channel import blocking_socket, frame, receive
 from raftify.objects.processes.code import adopt_defaults, check_effects, load_same_class
 from raftify.objects.processes.commands import serve_commands

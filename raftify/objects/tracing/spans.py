@@ -41,7 +41,7 @@ from contextlib import contextmanager
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
-from raftify.errors.failures import log_failure
+from raftify.objects.failures import log_failure
 from raftify.objects.values.methods import describe_error, has_trace, trace_of, with_trace
 from raftify.version import VERSION
 

@@ -34,7 +34,8 @@ from msgspec import structs
 
 from raftify.errors import CommandFailed, RaftifyError, StorageError, UpgradeRefused
 from raftify.errors.arguments import short_repr
-from raftify.errors.failures import log_failure, with_place
+from raftify.errors.tracebacks import with_place
+from raftify.objects.failures import log_failure
 from raftify.objects.state.bases.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.context import Interrupted
 from raftify.objects.state.definition import Definition, definition_of

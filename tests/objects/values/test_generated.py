@@ -14,7 +14,7 @@ from msgspec.msgpack import Ext
 
 from raftify import StoredAs
 from raftify.errors import MalformedMessage
-from raftify.errors.failures import place_of
+from raftify.errors.tracebacks import place_of
 from raftify.objects.values.codec import Codec, unpack
 from raftify.objects.values.forms.basic import MAX_DEPTH, Mismatch, pack
 from raftify.objects.values.forms.classes import Purpose

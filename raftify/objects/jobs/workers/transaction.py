@@ -30,8 +30,8 @@ from typing import Final
 from msgspec import msgpack, structs
 
 from raftify.errors import RaftifyError, Rejected, UnsupportedCommand
-from raftify.errors.failures import with_place
 from raftify.errors.text import short_line
+from raftify.errors.tracebacks import with_place
 from raftify.objects.jobs.attempts import Attempts, has_used_attempts, has_workers, limits_of
 from raftify.objects.jobs.claims import Claimer
 from raftify.objects.jobs.releases import describe_missing

@@ -37,10 +37,10 @@ from dataclasses import dataclass, replace
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from raftify.concurrency.leases.lease import RENEWAL_BATCH
-from raftify.concurrency.leases.waits import MIN_TTL, check_seconds
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
+from raftify.objects.locks.lease import RENEWAL_BATCH
+from raftify.objects.locks.waits import MIN_TTL, check_seconds
 from raftify.objects.state.context import context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State, command, query

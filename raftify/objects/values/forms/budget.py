@@ -37,7 +37,7 @@ from zoneinfo import ZoneInfo
 
 from msgspec import msgpack
 
-from raftify.messagepack import measure
+from raftify.objects.values.forms.messagepack import measure
 from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.forms.zones import StoredZone
 

@@ -13,9 +13,9 @@ from types import SimpleNamespace
 import pytest
 from msgspec import msgpack
 
-from raftify.errors import failures
-from raftify.errors.failures import Failure, FailureLog, Failures, log_failure, write_record
 from raftify.errors.tracebacks import ErrorCopy, Frame, parse_stack, stack_of, user_frame
+from raftify.objects import failures
+from raftify.objects.failures import Failure, FailureLog, Failures, log_failure, write_record
 from raftify.objects.processes import logs
 from raftify.objects.processes.channel import frame
 

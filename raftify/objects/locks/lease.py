@@ -45,14 +45,14 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftify.concurrency.event_loop import monotonic
-from raftify.concurrency.leases.backend import (
+from raftify.errors import NodeStopped, RaftifyError
+from raftify.objects.locks.backend import (
     LOGGER,
     RELEASE_TASK,
     BlockEnd,
     LeaseBackend,
     LeaseRecord,
 )
-from raftify.errors import NodeStopped, RaftifyError
 
 E = TypeVar("E", asyncio.Event, threading.Event)
 

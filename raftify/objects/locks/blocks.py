@@ -50,9 +50,9 @@ from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
-from raftify.concurrency.leases.backend import LOGGER, BlockEnd
-from raftify.concurrency.leases.lease import Lease
 from raftify.errors import ConfigError
+from raftify.objects.locks.backend import LOGGER, BlockEnd
+from raftify.objects.locks.lease import Lease
 
 F = TypeVar("F", bound=Callable[..., Any])
 L = TypeVar("L", bound=Lease)

@@ -8,8 +8,7 @@ first.
 For example, the bytes of `[1, {"a": [], 7: None}]` have 2 items and 2 entries, and one key of the
 map is an integer. The outermost value is neither an item nor an entry.
 
-The limits are in `objects/values/forms/budget.py` and `coordination/store/protocol.py`. These two
-layers must not import each other, so their scanner is here.
+The limits are in `budget.py`.
 """
 
 from __future__ import annotations

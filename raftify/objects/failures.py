@@ -30,7 +30,6 @@ import time
 import traceback
 from collections.abc import Callable
 from dataclasses import dataclass
-from pathlib import PurePath
 from typing import Final, NamedTuple
 
 from raftify.errors import RaftifyError
@@ -39,11 +38,13 @@ from raftify.errors.tracebacks import (
     Frame,
     build_traceback,
     definition_frame,
+    format_place,
     from_user_code,
     linked_errors,
     safe_text,
     stack_of,
     user_frame,
+    with_place,
 )
 
 #: Seconds between two records of an equal failure.
@@ -52,8 +53,6 @@ _INTERVAL: Final = 60.0
 _MAX_FAILURES: Final = 1024
 #: The number of frames that tell apart the checks of raftify.
 _CHECK_FRAMES: Final = 3
-#: A text with a place is cut to these bytes, so that the place fits into the error of a job.
-_TEXT_BYTES: Final = 900
 _LOGGER: Final = logging.getLogger("raftify")
 
 
@@ -201,7 +200,7 @@ def log_failure(
         Failures.log.add(Failure(label, kind, place), message, error)
     finally:
         error.with_traceback(original)
-    return _format_place(frame)
+    return format_place(frame)
 
 
 def log_stack(label: str, error: BaseException, stack: list[Frame]) -> str:
@@ -211,20 +210,6 @@ def log_stack(label: str, error: BaseException, stack: list[Frame]) -> str:
         error: a new exception that describes the problem. Its text is the message of the record.
     """
     return log_failure(label, error.with_traceback(build_traceback(stack)), str(error))
-
-
-def place_of(error: BaseException, function: Callable[..., object] | None = None) -> str:
-    """Return the place of `error` in the user's code, as `log_failure` does."""
-    return _format_place(user_frame(stack_of(error)) or definition_frame(function))
-
-
-def _format_place(frame: Frame | None) -> str:
-    return f"{safe_text(PurePath(frame.file).name, 60)}:{frame.line}" if frame else ""
-
-
-def with_place(text: str, place: str) -> str:
-    """Return the message of an error for a caller or a job, with `place` unless it is empty."""
-    return f"{short_line(text, _TEXT_BYTES)} (at {place})" if place else text
 
 
 def add_place(error: RaftifyError, place: str) -> RaftifyError:

@@ -24,10 +24,10 @@ from dataclasses import dataclass
 from typing import Final, Generic
 
 from raftify.concurrency.backoff import Backoff
-from raftify.concurrency.leases.backend import LOGGER
-from raftify.concurrency.leases.blocks import L, LeaseManager
-from raftify.concurrency.leases.waits import MIN_TTL, WaitLimit, check_seconds
 from raftify.errors import LeaseLost
+from raftify.objects.locks.backend import LOGGER
+from raftify.objects.locks.blocks import L, LeaseManager
+from raftify.objects.locks.waits import MIN_TTL, WaitLimit, check_seconds
 
 #: Seconds for which a cancelled or failed wait for a lock waits for the release of its lease.
 _RELEASE_SECONDS: Final = 0.1

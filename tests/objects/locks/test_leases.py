@@ -19,8 +19,8 @@ from unittest.mock import patch
 import pytest
 
 from raftify import ConfigError, Lease, LeaseLost, Rejected, WaitTimeout
-from raftify.concurrency.leases.backend import LOGGER
 from raftify.errors import DeadlineExceeded, Overloaded
+from raftify.objects.locks.backend import LOGGER
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from tests.objects.locks.depot import Depot, client_of, use
 from tests.support.states import Members, replicated
