@@ -5,8 +5,8 @@ user's program, which `--decoder` and `--machine` name, or which the program pas
 `import_callable` imports these classes, and the class of `serve`.
 
 `view_entry` describes one entry. It knows membership changes and raftify's internal commands. For a
-proposal, it uses the program's decoder if there is one. Otherwise it tries the formats of the
-coordination service and of a `State` class, and finally shows the bytes.
+proposal, it uses the program's decoder if there is one. Otherwise it tries the format of a
+`State` class, and finally shows the bytes.
 
 An entry that cannot be decoded does not end the command, because an operator often reads a log to
 find exactly this entry. Its description has the error instead.

@@ -47,7 +47,7 @@ def check_native_threads() -> None:
         raise ConfigError(
             "a node cannot run in a process that gevent has patched, because each disk write would "
             "stop it: run it in another process (`raftify-cli serve`), and use `blocking.Client` "
-            "or `blocking.connect` here"
+            "here"
         )
 
 

@@ -52,7 +52,7 @@ _ABSENT: Final = (ProblemKind.NO_ANSWER, ProblemKind.NO_LEADER, ProblemKind.NOT_
 #: The whole cluster is slow if its best event loop, disk or link needs more than these seconds.
 _SLOW: Final = 0.25
 #: Each member reports these problems of the replicated data. The status has those of the leader.
-_DATA_PROBLEMS: Final = (ProblemKind.DATA_QUOTA, ProblemKind.DEAD_LETTERS)
+_DATA_PROBLEMS: Final = (ProblemKind.DEAD_LETTERS,)
 _CERTIFICATE_WARNING_DAYS: Final = 14
 
 #: Degradations of single members, by member and kind.

@@ -14,6 +14,6 @@ from raftify.testing.objects.cluster import MemoryCluster
 
 @pytest.fixture
 def memory_cluster() -> Iterator[MemoryCluster]:
-    """Connect each `Node`, `Client` and `Cluster` to a member in memory; see `MemoryCluster`."""
+    """Connect each `Node` and `Client` to a member in memory; see `MemoryCluster`."""
     with MemoryCluster() as cluster:
         yield cluster

@@ -10,11 +10,10 @@ import sys
 from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from typing import Any, get_args, get_overloads
+from typing import Any, get_overloads
 
 from raftify import blocking
 from raftify.blocking.wrappers import FORMS, ContextWrapper
-from raftify.objects.locks.locks import FairLock
 
 STUB = Path(blocking.__file__).with_suffix(".pyi")
 HEADER = """\
@@ -89,11 +88,7 @@ def class_stub(kind: Any, imports: set[str]) -> Iterator[str]:
 
 def result_of_enter(kind: Any, imports: set[str]) -> Source:
     """Return the type of the target of a `with` statement."""
-    if issubclass(kind, FairLock):
-        # The inherited methods of a lock only name a type variable.
-        (lease,) = get_args(vars(kind)["__orig_bases__"][0])
-        return hint(lease.__name__, kind, imports)
-    enter = getattr(kind, "_acquire", kind.__aenter__)  # that of a `LeaseManager` is generic
+    enter = kind.__aenter__
     return hint(enter.__annotations__["return"], enter, imports)
 
 

@@ -19,7 +19,7 @@ from raftify.raft.config.secret import generate_secret
 from raftify import blocking, errors, testing
 raftify.raft.node.start.cluster_finder._LISTEN = 0.15  # a faster start
 
-class Log(raftify.State):
+class Log(raftify.Locks):
     times: raftify.Table[datetime.date, datetime.datetime | None]
 
     @raftify.command
@@ -28,22 +28,23 @@ class Log(raftify.State):
         self.times[now.date()] = now
         return now.year
 
-FIRST_CLASS = [datetime.datetime]
+    @raftify.query
+    def echo(self, times: list[datetime.datetime]) -> list[datetime.datetime]:
+        return times
+
 ME = "127.0.0.1:7171"
 SECRET = str(generate_secret())
 OPTIONS = dict(address=ME, cluster=ME, secret=SECRET)
 """
 PROGRAM = """
-with blocking.serve(data_dir="service", **OPTIONS) as member:
-    with blocking.connect(ME, secret=SECRET) as cluster, cluster.lock("a", ttl=5) as lease:
+with blocking.Node(Log, data_dir="locks", **OPTIONS) as member:
+    with blocking.Client(Log, cluster=ME, secret=SECRET) as client, client.lock("a") as held:
         with freeze(YEAR + 1):  # a jump while the node runs and the lease is held
             try:
                 member.lock("a", wait=0.3).__enter__()
             except errors.WaitTimeout:
-                print("held", cluster.map("m", int).get("k", 1), lease.lost.is_set())
-            for kind in ([datetime.datetime], FIRST_CLASS):  # freezegun replaces only the first one
-                cluster.map("times", list[kind[0]]).set("k", [datetime.datetime.now()])
-                print(cluster.map("times", list[kind[0]]).get("k")[0].year - YEAR)
+                print("held", len(client.read(Log.lock_holders)), held.lost.is_set())
+            print(client.read(Log.echo, [datetime.datetime.now()])[0].year - YEAR)
 
 async def main():
     async with raftify.Node(Log, data_dir="objects", **OPTIONS) as node:
@@ -91,7 +92,6 @@ WITHOUT_UVLOOP = "import sys\nsys.modules['uvloop'] = None\n"
 def test_a_program_with_a_frozen_clock(tmp_path: Path, start: tuple[str, ...]) -> None:
     assert output_of(tmp_path, *start, PROGRAM) == [
         "held 1 False",
-        "1",
         "1",
         "0 0",
         "timeout",

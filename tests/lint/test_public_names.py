@@ -10,8 +10,6 @@ from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
 
-import pytest
-
 from tests.lint.public_names import PROVISIONAL, PUBLIC, STABLE
 from tests.support.syntax import nodes_of
 
@@ -96,14 +94,13 @@ def test_private_imports_are_found() -> None:
     }
 
 
-@pytest.mark.parametrize("folder", ["coordination", "objects"])
-def test_the_upper_layers_use_only_public_names_of_the_raft_layer(folder: str) -> None:
+def test_objects_use_only_public_names_of_the_raft_layer() -> None:
     """They import each name from its own module, because the package `raftify` is above them."""
     public = [
         getattr(import_module(module), name) for module, names in PUBLIC.items() for name in names
     ]
     used: set[str] = set()
-    for path in (ROOT / "raftify" / folder).rglob("*.py"):
+    for path in (ROOT / "raftify/objects").rglob("*.py"):
         for node in nodes_of(path):
             if isinstance(node, ast.Import):
                 used.update(alias.name for alias in node.names)

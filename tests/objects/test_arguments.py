@@ -24,8 +24,6 @@ CALLS = [
     "node.with_options(timeout=bad)",
     "node.with_options(stale=bad)",
     "node.ready(timeout=bad)",
-    "serve(**place, config=bad)",
-    "serve(**place, gateway=bad)",
     "node.watch(bad)",
     "node.watch(after=bad)",
     "node.watch(key=bad)",

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftify import Config, Node, serve
+from raftify import Config, Node
 from raftify.errors import NodeStopped, RaftifyError, StorageLocked
 from raftify.objects.store.replica import Replica
 from tests.support.ports import free_address
@@ -60,14 +60,6 @@ async def test_errors_of_the_start_and_of_the_application_are_raised(tmp_path: P
     with pytest.raises(StorageLocked, match=r"^of the application$"):
         async with single(tmp_path / "other"):
             raise StorageLocked("of the application")
-
-
-async def test_a_second_worker_of_the_coordination_service_gets_advice(tmp_path: Path) -> None:
-    address = free_address()
-    place: dict[str, Any] = {"address": address, "cluster": address, "data_dir": tmp_path}
-    with pytest.raises(StorageLocked, match="`raftify-cli serve`, and use `connect"):
-        async with serve(**place), serve(**place):
-            pass
 
 
 async def test_the_application_can_continue_after_a_failure(

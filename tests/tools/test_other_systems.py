@@ -28,7 +28,6 @@ import contextlib, importlib, io, logging, os, pkgutil
 import raftify
 from raftify import blocking, errors
 from raftify.cli.main import main
-from raftify.raft.config.secret import generate_secret
 from tests.support.states import Bank
 
 for module in pkgutil.walk_packages(raftify.__path__, "raftify."):
@@ -54,8 +53,8 @@ cli("describe metadata bank")
 cli("set-aside bank")
 cli("certs init --dir certs")
 
-with blocking.serve(data_dir="service", **OPTIONS), blocking.connect(ME) as cluster:
-    with cluster.lock("report") as lease:
+with blocking.Node(raftify.Locks, data_dir="locks", **OPTIONS):
+    with blocking.Client(raftify.Locks, cluster=ME) as client, client.lock("report") as lease:
         print(lease.lost.is_set())
 """
 SYNCED = """
@@ -63,16 +62,11 @@ for path in other_systems.synced:
     print(os.path.relpath(path))
 """
 UNAVAILABLE = """
-secret = str(generate_secret())
-for start in (
-    lambda: blocking.Node(Bank, data_dir="child", subprocess=True, **OPTIONS),
-    lambda: blocking.serve(data_dir="gateway", gateway=GATEWAY, secret=secret, **OPTIONS),
-):
-    try:
-        with start():
-            pass
-    except errors.ConfigError as error:
-        print(error)
+try:
+    with blocking.Node(Bank, data_dir="child", subprocess=True, **OPTIONS):
+        pass
+except errors.ConfigError as error:
+    print(error)
 """
 
 
@@ -84,13 +78,9 @@ def module_on(system: str, module: str, *arguments: str) -> AbstractAsyncContext
 
 @pytest.mark.slow
 def test_nodes_locks_and_commands_on_windows(tmp_path: Path) -> None:
-    gateway = f"GATEWAY = {free_address()!r}\n"
-    *results, child, secret = output_of(
-        tmp_path, PRETEND.format("win32"), PROGRAM, gateway, UNAVAILABLE
-    )
+    *results, child = output_of(tmp_path, PRETEND.format("win32"), PROGRAM, UNAVAILABLE)
     assert results == ["5", "10", "False"]
     assert "on Linux or macOS" in child
-    assert secret.startswith("on Windows, the port ")
 
 
 @pytest.mark.slow

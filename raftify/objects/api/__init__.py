@@ -5,7 +5,6 @@ client.py     `Client`: calls a cluster from another program
 caller.py     the calls that both have in common
 json_calls.py sends a call with JSON, without the class
 json_rpc.py   the gRPC service for clients in other languages
-locks.py      `HeldLock`: waits for a lock of the class, renews it, and fences its calls
 upgrading.py  repeats a call while the cluster converts its data
 backup.py     `open_backup`: a backup as a read-only instance of the class
 rebuild.py    a temporary copy of the records in a backup

@@ -53,10 +53,13 @@ from raftify.errors import (
 from raftify.errors.arguments import check_bool, check_int, seconds
 from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.timeouts import name_timeout
-from raftify.objects.api.locks import HeldLock, LockBackend, StateLock
 from raftify.objects.api.upgrading import repeat_while_upgrading, run_through_upgrade
 from raftify.objects.api.worker import EffectWorker, WorkerLink
 from raftify.objects.jobs.idempotency import key_header
+from raftify.objects.locks.backend import LockBackend
+from raftify.objects.locks.blocks import StateLock
+from raftify.objects.locks.held import HeldLock
+from raftify.objects.locks.waiting import LockRequest
 from raftify.objects.prefixes import ADMINISTRATOR_PREFIX, POSITION_QUERY
 from raftify.objects.state.bases.locks import LOCK_COMMANDS, Locks
 from raftify.objects.state.definition import definition_of
@@ -573,7 +576,7 @@ class StateCaller(Generic[S]):
             raise ConfigError(
                 f"{kind.__name__} has no locks: derive it from `raftify.Locks` instead of `State`"
             )
-        return StateLock[S](self, name, ttl, wait)
+        return StateLock[S](LockRequest(self, name, ttl, wait))
 
     def _with_fence(self, header: bytes) -> Self:
         view = copy.copy(self)

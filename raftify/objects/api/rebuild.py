@@ -45,8 +45,8 @@ class _Copy(Replica):
 
     def _other_program(self) -> ConfigError:
         return ConfigError(
-            f"{self._source} has the data of a state machine or of the coordination service, not "
-            "that of a State class: check the path"
+            f"{self._source} has the data of a plain state machine, not that of a State class: "
+            "check the path"
         )
 
 

@@ -1,21 +1,15 @@
-"""LeaseBackend: what a lease needs from its cluster, and the rules for calls that fail.
+"""LockBackend: what the locks of one node or client share, and the rules for calls that fail.
 
-The coordination service and a `State` class store their leases in different ways. Each has a
-subclass of `LeaseBackend`, which renews leases, and a class of `LeaseRecord`, which releases and
-watches one lease. The other modules of this folder use only these two interfaces.
-
-The base class has the rules that both need when a call is cancelled or fails.
-
-- A request for a lock or an item creates a lease, whose id is only in the response. Example: a task
-  is cancelled while its request runs. Other clients would then wait for the TTL of a lease that has
-  no holder. So the subclass gives each request a random name. After a cancellation or an unknown
-  outcome, a background task waits for the end of the call, and withdraws the request by this name.
+- A request for a lock creates a lease, whose token is only in the response. Example: a task is
+  cancelled while its request runs. Other clients would then wait for the TTL of a lease that has no
+  holder. So after a cancellation or an unknown outcome, a background task waits for the end of the
+  call, and withdraws the request by its random secret.
 - If the release of a lease fails with a temporary error, `release` raises it. It also repeats the
   release in the background, until a success, a permanent error or the end of the connection.
 
 Invariants:
 
-- `end_leases` reports all leases as lost, and returns only after all tasks of `spawn` have ended.
+- `close` reports all leases as lost, and returns only after all tasks of `spawn` have ended.
   So a release that has begun can complete its first attempt.
 """
 
@@ -25,15 +19,17 @@ import asyncio
 import logging
 import os
 import socket
-from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine
 from contextlib import suppress
 from random import Random, SystemRandom
-from typing import Any, Final, Generic, Literal, Protocol, TypeVar
+from typing import Any, Concatenate, Final, ParamSpec, Protocol, Self, TypeVar
+from weakref import WeakValueDictionary
 
 from raftify.concurrency.backoff import Backoff
 from raftify.errors import (
     CodeUnavailable,
+    LocalApplyPending,
+    NodeStopped,
     OutcomeUnknown,
     Overloaded,
     QuotaExceeded,
@@ -42,12 +38,11 @@ from raftify.errors import (
     is_retryable,
 )
 from raftify.errors.reasons import ErrorReason
+from raftify.objects.state.bases.locks import LockKey, Locks
+from raftify.objects.watch.change import Change
 
+P = ParamSpec("P")
 R = TypeVar("R")
-
-#: How the `with` block of a job has ended: "done" normally, "failed" with an exception, "stopped"
-#: with a cancellation or an exit of the program. With "unused", the block has not begun.
-BlockEnd = Literal["done", "failed", "stopped", "unused"]
 
 #: Maximum seconds between two attempts of a release.
 _MAX_RELEASE_DELAY: Final = 2.0
@@ -56,57 +51,60 @@ RELEASE_TASK: Final = "raftify-release"
 LOGGER: Final = logging.getLogger("raftify")
 
 
-class LeaseRecord(Protocol):
-    """The data that the cluster stores for one lease."""
+class LockCaller(Protocol):
+    """The methods of `StateCaller` that locks need. An import of that class would be a cycle."""
 
-    @property
-    def token(self) -> int:
-        """See `Lease.token`."""
+    async def call(
+        self, command: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
 
-    async def release(self, outcome: BlockEnd) -> bool:
-        """Make one attempt to delete the record. Return False if it was already deleted."""
+    async def read(
+        self, query: Callable[Concatenate[Any, P], R], /, *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
 
-    async def wait_for_loss(self) -> None:
-        """Return when the cluster has deleted the record."""
+    def with_options(
+        self, *, timeout: float | None = None, stale: bool | None = None, key: str | None = None
+    ) -> Self: ...
+
+    def _with_fence(self, header: bytes) -> Self: ...
+
+    def _only_timeout(self) -> Self: ...
+
+    def _lock_backend(self) -> LockBackend: ...
+
+    def _changes_of_key(
+        self, table: Callable[[Any], object], key: object, after: int
+    ) -> AsyncGenerator[Change[Any], None]: ...
 
 
-_Record = TypeVar("_Record", bound=LeaseRecord)
-
-
-class LeaseBackend(ABC, Generic[_Record]):
-    """The leases of one connection to a cluster, with their background tasks."""
+class LockBackend:
+    """The leases of one node or client on one event loop, with their background tasks."""
 
     def __init__(self) -> None:
+        self._is_open = True
         self._tasks: set[asyncio.Task[Any]] = set()
         #: The functions to call at the end of the connection, as an ordered set. Each reports the
         #: loss of a lease, or cancels the repetitions of a release.
         self.on_close: dict[Callable[[], object], None] = {}
         #: The `Renewal` of the leases with each TTL.
         self.renewals: dict[float, Any] = {}
-        #: The source of delays and request names. A `Random` would give all forked processes
+        #: The `Lease` of each holder and waiter.
+        self.contenders: WeakValueDictionary[LockKey, Any] = WeakValueDictionary()
+        #: The number of the running watches.
+        self.watches = 0
+        #: The source of delays and secrets. A `Random` would give all forked processes
         #: the same values.
         self.random: Random = SystemRandom()
-        #: Returns the default name of a lock's holder. A fork changes the name.
+        #: Returns the name of a lock's holder. A fork changes the name.
         self.process_name: Callable[[], str] = lambda: f"{socket.gethostname()}:{os.getpid()}"
 
-    @property
-    @abstractmethod
-    def is_open(self) -> bool:
-        """False after the end of the connection."""
-
-    @abstractmethod
     def check_open(self) -> None:
-        """Raise NodeStopped unless `is_open`."""
+        if not self._is_open:
+            raise NodeStopped("the node or client was closed during the request for a lock")
 
-    @abstractmethod
-    async def renew(self, records: list[_Record], timeout: float) -> list[_Record]:
-        """Renew leases with one TTL, and return those that still exist.
-
-        The cluster must keep each of these for a whole TTL from the start of this call.
-        """
-
-    async def end_leases(self) -> None:
-        """Call `on_close`, and wait for all tasks. `is_open` must already be False."""
+    async def close(self) -> None:
+        """Report all locks as lost, and wait for the releases that have begun."""
+        self._is_open = False
         for function in [*self.on_close]:
             function()
         while self._tasks:  # the releases have a timeout
@@ -133,7 +131,7 @@ class LeaseBackend(ABC, Generic[_Record]):
         """Return the result of a `call` that creates a lease.
 
         If this method raises or is cancelled, the call may still have created the lease. `undo`
-        then withdraws it in the background. `what` names the lock or the job in the log.
+        then withdraws it in the background. `what` names the lock in the log.
         """
 
         async def withdraw() -> None:
@@ -175,7 +173,7 @@ class LeaseBackend(ABC, Generic[_Record]):
         try:
             return await attempt()
         except RaftifyError as error:
-            repeats = self.is_open and is_temporary(error)
+            repeats = self._is_open and is_temporary(error)
             then = "retrying while the connection is open" if repeats else "it ends after its TTL"
             LOGGER.warning("cannot release %s; %s: %s", what, then, error)
             if repeats:
@@ -194,6 +192,21 @@ class LeaseBackend(ABC, Generic[_Record]):
                 if not is_temporary(error):
                     raise
             await asyncio.sleep(backoff.next_delay())
+
+
+async def call_command(
+    caller: LockCaller,
+    command: Callable[Concatenate[Locks, P], R],
+    /,
+    *args: P.args,
+    **kwargs: P.kwargs,
+) -> R:
+    """Run a command. LocalApplyPending counts as success, because no lock needs the local state."""
+    try:
+        return await caller.call(command, *args, **kwargs)
+    except LocalApplyPending as error:
+        result: R = error.result
+        return result
 
 
 async def finish_releases() -> None:

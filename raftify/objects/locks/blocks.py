@@ -1,12 +1,11 @@
-"""LeaseManager: the context manager of locks and jobs. Each `with` block owns one lease.
+"""StateLock: the context manager of a lock. Each `with` block owns one lease.
 
-A *block* is one execution of a `with` statement, and a *manager* is its `LeaseManager`: a lock,
-or the result of `Queue.take`. The manager acquires a lease when the block begins. At the end, it
-releases the lease, and reports whether the block was done, has failed or was stopped. The
-subclasses, such as `FairLock` (`locks.py`), acquire the lease and check the release.
+A *block* is one execution of a `with` statement, and a *manager* is its `StateLock`. The manager
+acquires a lease when the block begins, and releases it at the end. If the lease is lost, the block
+is not interrupted. Its end raises LeaseLost, unless the block has raised another exception.
 
 A background task (`lease.py`) renews a lease until its block ends, so that end must never be
-missed or mistaken. There are two problems. Threads and tasks can share one `Lock`, and Python does
+missed or mistaken. There are two problems. Threads and tasks can share one manager, and Python does
 not tell `__exit__` which block ends. The current thread is no answer, because a block can end in
 another thread or task. Also, a signal can raise an exception in `__exit__` before its first line.
 The lease would then be renewed forever.
@@ -32,7 +31,7 @@ Invariants:
   enter raises ConfigError.
 - A thread or task that enters the same manager again inside its block, in the same context of
   `contextvars`, gets ConfigError. It would otherwise wait for itself.
-- The same holds for another manager of the same exclusive lock, if it waits without a limit inside
+- The same holds for another manager of the same lock, if it waits without a limit inside
   the `with` statement of the holder. A block of a generator or an `ExitStack` can be handed to
   another task, which ends it. So a wait for such a block only logs a warning.
 """
@@ -50,16 +49,18 @@ from functools import partial
 from traceback import walk_stack
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar, cast
 
-from raftify.errors import ConfigError
-from raftify.objects.locks.backend import LOGGER, BlockEnd
+from raftify.errors import ConfigError, LeaseLost
+from raftify.objects.locks.backend import LOGGER
+from raftify.objects.locks.held import HeldLock
 from raftify.objects.locks.lease import Lease
+from raftify.objects.locks.waiting import LockRequest
+from raftify.objects.state.state import S
 
 F = TypeVar("F", bound=Callable[..., Any])
-L = TypeVar("L", bound=Lease)
 
 
 class Block:
-    """One use of a `LeaseManager`.
+    """One use of a `StateLock`.
 
     Attributes:
         owner: a weak reference to the object that can end the block: its `__exit__` function, or
@@ -69,7 +70,7 @@ class Block:
         pid: the process that has created the block.
         frame_id: the `id` of the frame with its `with` statement, or 0 without such a statement.
         enclosing_frames: the `frame_id` of the blocks whose statements enclose this one.
-        lock_id: the result of `LeaseManager._lock_id`.
+        lock_id: the backend and the name. They are equal for all managers of one lock.
     """
 
     def __init__(self) -> None:
@@ -134,53 +135,32 @@ class _ExitMethod:
 def exit_method(method: F) -> F:
     """Decorate `__exit__` or `__aexit__`, so that it receives its `Block` as `_block`.
 
-    The method must pass `_block` to `LeaseManager._ending`.
+    The method must pass `_block` to `StateLock._ending`.
     """
     return cast("F", _ExitMethod(method))
 
 
-class LeaseManager(Generic[L]):
-    """Base class of the context managers that hold a lease during their block.
+class StateLock(Generic[S]):
+    """The result of `StateCaller.lock`.
 
-    A subclass implements `_acquire` and `_check_release`. `raftify.blocking` calls the other
-    private methods to provide the same blocks to threads.
+    `raftify.blocking` calls the private methods to provide the same blocks to threads.
     """
 
-    def __init__(self, what: str) -> None:
-        #: Names the lock or the job in messages.
-        self._what = what
+    def __init__(self, request: LockRequest) -> None:
+        self._request = request
+        self._what = request.what
         #: The blocks that wait or run, by the id of their runner. Only the event loop changes it.
         self._blocks: dict[int, Block] = {}
         #: The last block that was entered by a direct call. It has no owner if it has ended.
         self._direct = Block()
-        #: The seconds for which `_acquire` waits for other holders, or None without a limit.
-        self._wait: float | None = None
 
-    def _lock_id(self) -> object:
-        """Return a value that is equal for the managers of a lock with one holder, or else None."""
-        return None
-
-    async def _acquire(self) -> L:
-        """Wait for the lock or the item, and return its lease.
-
-        If this raises an exception, no lease of this call may still be renewed.
-        """
-        raise NotImplementedError
-
-    async def _check_release(self, lease: L, *, has_failed: bool) -> None:
-        """Wait for the release that has begun, and raise an error if the lease was lost.
-
-        With `has_failed`, the block has raised an exception, and this method must not replace it.
-        """
-        raise NotImplementedError
-
-    async def __aenter__(self) -> L:
+    async def __aenter__(self) -> HeldLock[S]:
         return await self._enter(self._new_block(self, asyncio.current_task()))
 
     @exit_method
     async def __aexit__(self, *error: object, _block: Any = None) -> None:
         if block := self._ending(_block):
-            self._release(block, outcome_of(error[1]))
+            self._release(block)
             await self._check_release(block.lease, has_failed=error[1] is not None)
 
     if not TYPE_CHECKING:  # a type checker must still report a plain `with`
@@ -221,12 +201,12 @@ class LeaseManager(Generic[L]):
         block.runner = runner
         return block
 
-    async def _enter(self, block: Block) -> L:
+    async def _enter(self, block: Block) -> HeldLock[S]:
         """Check that `block` can begin, and acquire its lease."""
         if (outer := self._blocks.get(id(block.runner))) and outer.has_owner():
             raise ConfigError(
                 f"{self._what} is not reentrant, and this thread or task has entered it: pass its "
-                "lease to inner functions, or create one object for each block"
+                "`HeldLock` to inner functions, or create one object for each block"
             )
         is_direct = block.owner is not None and block.owner() is self
         if self._direct.has_owner() or (is_direct and self._open_blocks()):
@@ -234,19 +214,19 @@ class LeaseManager(Generic[L]):
                 f"{self._what} is in use, and a direct call of `__exit__` cannot tell which block "
                 "ends: use `with`, or create one object for each block"
             )
-        block.lock_id = self._lock_id()
-        if block.lock_id is not None and self._wait is None:
+        block.lock_id = self._request.caller._lock_backend(), self._request.name
+        if self._request.wait is None:
             self._check_own_holder(block)
         self._blocks[id(block.runner)] = block
         if is_direct:
             self._direct = block
         try:
-            lease = block.lease = await self._acquire()
+            lease = block.lease = await self._request.acquire()
         except BaseException:
-            self._release(block, "unused")
+            self._release(block)
             raise
-        lease._begin_block(block.has_owner)
-        return lease
+        lease.begin_block(block.has_owner)
+        return HeldLock(self._request.caller, lease)
 
     def _check_own_holder(self, block: Block) -> None:
         """Raise ConfigError or warn if the runner of `block` has entered the holder of the lock."""
@@ -284,18 +264,31 @@ class LeaseManager(Generic[L]):
                 )
         return block if block.lease and block.owner and block.pid == os.getpid() else None
 
-    def _release(self, block: Block, outcome: BlockEnd) -> None:
+    def _release(self, block: Block) -> None:
         """End the block, and begin the release of its lease."""
         block.owner = None
         if self._blocks.get(id(block.runner)) is block:
             del self._blocks[id(block.runner)]
         if block.lease:
-            block.lease._release(outcome)
+            block.lease.release()
 
+    async def _check_release(self, lease: Lease, *, has_failed: bool) -> None:
+        """Wait for the release that has begun, and raise LeaseLost if the lease was lost.
 
-def outcome_of(error: object) -> BlockEnd:
-    """Return how a block with this exception has ended."""
-    # A generator around the block is also closed after an error of its caller.
-    if isinstance(error, Exception | GeneratorExit):
-        return "failed"
-    return "done" if error is None else "stopped"
+        With `has_failed`, the block has raised an exception, and this method does not replace it.
+        """
+        if lease.spare_seconds:
+            # The lease was valid until the end of the block. So the lock was lost only if the
+            # release finds no record. A failed or slow release is no loss, and continues in the
+            # background.
+            attempt = await lease.released(lease.spare_seconds)
+            if not attempt.done() or attempt.cancelled() or attempt.exception() or attempt.result():
+                return
+        LOGGER.warning("lost the lease of %s", lease.with_failure(lease.what))
+        if not has_failed:
+            message = (
+                f"the lease of {lease.what} ended before the block, so another client may have "
+                "held the lock at the same time: check the result of the block. If this process or "
+                "the cluster was slow, use a larger `ttl`"
+            )
+            raise LeaseLost(lease.with_failure(message))

@@ -1,7 +1,4 @@
-"""Lease: renews the lease of a lock, an election or a job, and reports its loss.
-
-A `Lease` is the client's object for one lease in the cluster. It provides the fencing `token` and
-the event `lost`. A job is an item that a worker has taken from a queue of the coordination service.
+"""Lease: renews the record of a lock's holder or waiter, and reports its loss.
 
 The cluster ends a lease at the earliest one TTL after its last renewal, and gives the lock to the
 next client. The holder must notice the loss before that, even if it cannot reach the cluster. So
@@ -18,12 +15,14 @@ one of them has less than 70 % of the TTL left. A lease ends in this process at 
 events:
 
 - Its local deadline passes. Time in which the machine was suspended counts, too.
-- A renewal or `LeaseRecord.wait_for_loss` shows that the cluster has deleted its record.
+- A renewal or a watch shows that the cluster has deleted its record.
 - Its `with` block ends, or the wait for its lock is given up. The lease is then also released in
   the cluster.
 - Its `with` block can no longer end, because `__exit__` was interrupted or freed (see `blocks.py`).
-  Or a job reaches its `time_limit`, or the connection ends. The holder may still run, so the lease
-  is not released. It expires.
+  Or the connection ends. The holder may still run, so the lease is not released. It expires.
+
+A member limits the watches of each client, and the program needs some of them. So a lease watches
+its own record only while few watches are in use. Otherwise its next renewal finds a deletion.
 
 Invariants:
 
@@ -40,19 +39,20 @@ import sys
 import threading
 import time
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
-from functools import partial
-from typing import Any, Final, TypeVar
+from contextlib import aclosing, asynccontextmanager
+from typing import Final, TypeVar
 
 from raftify.concurrency.event_loop import monotonic
 from raftify.errors import NodeStopped, RaftifyError
 from raftify.objects.locks.backend import (
     LOGGER,
     RELEASE_TASK,
-    BlockEnd,
-    LeaseBackend,
-    LeaseRecord,
+    LockBackend,
+    LockCaller,
+    call_command,
 )
+from raftify.objects.state.bases.locks import RENEWAL_BATCH, LockKey, LockRecord, Locks
+from raftify.objects.state.tables.table import Table
 
 E = TypeVar("E", asyncio.Event, threading.Event)
 
@@ -66,9 +66,8 @@ _CHECK_INTERVAL: Final = 0.25
 _MIN_SUSPEND: Final = 0.1
 #: Seconds until a lease begins to watch its record. A shorter block needs no watch.
 _WATCH_DELAY: Final = 0.05
-#: The maximum number of leases in one renewal. An id of the coordination service has up to 9
-#: bytes, and only an entry of up to 4,000 bytes is urgent; see `Raft.session`.
-RENEWAL_BATCH: Final = 400
+#: The maximum number of watches of one backend. Above half of it, only waits begin further ones.
+_MAX_WATCHES: Final = 50
 
 
 def _suspended_seconds() -> float:
@@ -122,19 +121,22 @@ class Renewal:
     third of the TTL, and a late response to the earlier one still counts.
     """
 
-    def __init__(self, connection: LeaseBackend[Any], ttl: float) -> None:
-        self._connection = connection
+    def __init__(self, backend: LockBackend, ttl: float) -> None:
+        self._backend = backend
         self._ttl = ttl
-        #: The leases, each with its record in the cluster.
-        self.leases: dict[Lease, LeaseRecord] = {}
+        #: The leases, as an ordered set.
+        self.leases: dict[Lease, None] = {}
         #: The calls of `_attempt` that may still run.
         self._attempts: list[asyncio.Task[None]] = []
-        self._task = connection.spawn(self._run())
-        connection.renewals[ttl] = self
+        self._task = backend.spawn(self._run())
+        backend.renewals[ttl] = self
 
     def discard(self, lease: Lease) -> None:
-        if self.leases.pop(lease, None) and not self.leases:
-            del self._connection.renewals[self._ttl]
+        if lease not in self.leases:
+            return
+        del self.leases[lease]
+        if not self.leases:
+            del self._backend.renewals[self._ttl]
             for task in (self._task, *self._attempts):
                 task.cancel()
 
@@ -142,13 +144,13 @@ class Renewal:
         # Check often: a failed renewal must be repeated, and a new lease can be due earlier.
         interval = self._ttl / 20
         while self.leases:
-            if min(lease._validity.remaining() for lease in self.leases) >= self._ttl * 0.7:
+            if min(lease.validity.remaining() for lease in self.leases) >= self._ttl * 0.7:
                 await asyncio.sleep(interval)
                 continue
-            for lease in [each for each in self.leases if not each._has_owner()]:
-                lease._abandon("its `with` block was interrupted or freed before its end")
+            for lease in [each for each in self.leases if not each.has_owner()]:
+                lease.abandon("its `with` block was interrupted or freed before its end")
             self._attempts = [task for task in self._attempts if not task.done()]
-            self._attempts.append(self._connection.spawn(self._attempt()))
+            self._attempts.append(self._backend.spawn(self._attempt()))
             # The pause between two attempts comes first, because little time is left after a
             # timeout.
             await asyncio.sleep(interval)
@@ -159,11 +161,11 @@ class Renewal:
             )
 
     async def _attempt(self) -> None:
-        items = [*self.leases.items()]
-        batches = (items[i : i + RENEWAL_BATCH] for i in range(0, len(items), RENEWAL_BATCH))
-        await asyncio.gather(*(self._renew(dict(batch)) for batch in batches))
+        leases = [*self.leases]
+        batches = (leases[i : i + RENEWAL_BATCH] for i in range(0, len(leases), RENEWAL_BATCH))
+        await asyncio.gather(*(self._renew(batch) for batch in batches))
 
-    async def _renew(self, leases: dict[Lease, LeaseRecord]) -> None:
+    async def _renew(self, leases: list[Lease]) -> None:
         """Renew one batch. Extend the renewed leases, and end those that no longer exist.
 
         After an error, the leases keep their deadlines, and `_run` tries again. NodeStopped ends
@@ -172,74 +174,78 @@ class Renewal:
         validity = LeaseValidity(self._ttl)
         try:
             # The first attempt can use almost all the time until the deadline.
-            renewed = {*await self._connection.renew([*leases.values()], self._ttl * 0.6)}
+            renewed = {*await _send_renewal(leases, self._ttl * 0.6)}
         except NodeStopped:
             renewed = set()
         except RaftifyError as error:
             for lease in leases:
-                if validity.ends_after(lease._validity):
-                    lease._validity.failure = str(error)
+                if validity.ends_after(lease.validity):
+                    lease.validity.failure = str(error)
             return
-        for lease, record in leases.items():
-            if record not in renewed:
-                lease._end()
-            elif validity.ends_after(lease._validity):  # a later attempt can end first
-                lease._validity = validity
+        for lease in leases:
+            if lease.token not in renewed:
+                lease.end()
+            elif validity.ends_after(lease.validity):  # a later attempt can end first
+                lease.validity = validity
 
 
 class Lease:
-    """The ownership of a lock, or the leadership in an election. It is renewed automatically."""
+    """The client's object for the record of one holder or waiter. It is renewed automatically.
+
+    Attributes:
+        caller: has no idempotency key and no fence, and its reads are linearizable, whatever
+            options the program has set.
+        what: names the lease in messages.
+    """
 
     def __init__(
-        self, connection: LeaseBackend[Any], what: str, own: LeaseRecord, validity: LeaseValidity
+        self,
+        backend: LockBackend,
+        caller: LockCaller,
+        key: LockKey,
+        secret: bytes,
+        validity: LeaseValidity,
     ) -> None:
-        self._connection = connection
-        self._own = own
-        self._validity = validity
-        self._what = f"{what} with token {self.token}"
+        self.backend = backend
+        self.caller = caller
+        self.key = key
+        self.name, self.token = key
+        self.secret = secret
+        self.validity = validity
+        self.what = f"the lock {self.name!r} with token {self.token}"
         self._pid = os.getpid()
-        self._loop = asyncio.get_running_loop()
+        self.loop = asyncio.get_running_loop()
         #: Tells whether the block can still end. It is always True before the block begins.
-        self._has_owner: Callable[[], bool] = lambda: True
+        self.has_owner: Callable[[], bool] = lambda: True
         #: The first attempt of the release, after it has begun.
-        self._releasing: asyncio.Task[bool] | None = None
+        self.releasing: asyncio.Task[bool] | None = None
         #: For how many more seconds the lease was valid at its release. 0 if it was already lost.
-        self._spare_seconds = 0.0
+        self.spare_seconds = 0.0
         self._lost = asyncio.Event()
-        #: The `lost` of the blocking form.
         self._lost_for_threads = threading.Event()
-        #: The timeout by which `_end` cancels the block of `_until_lost`.
+        #: The timeout by which `end` cancels the block of `until_lost`.
         self._scope: asyncio.Timeout | None = None
-        self._renewal = connection.renewals.get(validity.ttl) or Renewal(connection, validity.ttl)
-        self._renewal.leases[self] = own
-        #: The tasks and timers that `_end` cancels. Optimized: the watch begins as a timer, which
+        self._renewal = backend.renewals.get(validity.ttl) or Renewal(backend, validity.ttl)
+        self._renewal.leases[self] = None
+        #: The tasks and timers that `end` cancels. Optimized: the watch begins as a timer, which
         #: costs far less than a task, so a short block starts no watch.
         self._tasks: list[asyncio.Task[None] | asyncio.TimerHandle] = [
-            self._loop.call_later(_WATCH_DELAY, self._start_watch)
+            self.loop.call_later(_WATCH_DELAY, self._start_watch)
         ]
         #: The timer of the next check of the local deadline.
-        self._expiry = self._loop.call_later(validity.remaining(), self._expire)
-        connection.on_close[self._end] = None
-
-    @property
-    def token(self) -> int:
-        """The fencing token: a number that is higher for each later request.
-
-        With `count=1`, each later holder also has a higher token. The holders of a semaphore can
-        enter in another order, and a lower token can stay valid. Do not use their tokens for
-        fencing.
-        """
-        return self._own.token
+        self._expiry = self.loop.call_later(validity.remaining(), self._expire)
+        backend.on_close[self.end] = None
+        backend.contenders[key] = self
 
     @property
     def lost(self) -> asyncio.Event:
-        """An event that is set when the lease can no longer be relied on.
-
-        It is set before the lease expires, soon after its record is deleted, and at the end of the
-        block. A frozen process sees it too late. Only `token` protects other systems in that case.
-        In a forked process it is set, because only the parent holds the lease.
-        """
+        """See `HeldLock.lost`."""
         return self._in_process(self._lost)
+
+    @property
+    def lost_for_threads(self) -> threading.Event:
+        """The `lost` of the blocking form."""
+        return self._in_process(self._lost_for_threads)
 
     def _in_process(self, lost: E) -> E:
         """Return `lost`. In a forked process, return a new event of its type that is set."""
@@ -247,19 +253,19 @@ class Lease:
             (lost := type(lost)()).set()
         return lost
 
-    def _is_valid(self) -> bool:
-        return not self._lost.is_set() and self._validity.remaining() > 0
+    def is_valid(self) -> bool:
+        return not self._lost.is_set() and self.validity.remaining() > 0
 
-    def _with_failure(self, message: str) -> str:
+    def with_failure(self, message: str) -> str:
         """Return a message about the loss, with the error that has prevented the renewal."""
-        failure = self._validity.failure
+        failure = self.validity.failure
         return f"{message}. A renewal has failed: {failure}" if failure else message
 
-    def _end(self) -> None:
+    def end(self) -> None:
         """Report the lease as lost, and stop its renewal and its tasks. This sends no request."""
         self._lost.set()
         self._lost_for_threads.set()
-        self._connection.on_close.pop(self._end, None)
+        self.backend.on_close.pop(self.end, None)
         self._renewal.discard(self)
         self._expiry.cancel()
         while self._tasks:
@@ -267,33 +273,36 @@ class Lease:
         if self._scope and not self._scope.expired():
             self._scope.reschedule(asyncio.get_running_loop().time())
 
-    def _abandon(self, reason: str) -> None:
+    def abandon(self, reason: str) -> None:
         """End the renewal without a release, because the holder may still run."""
-        LOGGER.warning("the lease of %s is no longer renewed, and expires: %s", self._what, reason)
-        self._end()
+        LOGGER.warning("the lease of %s is no longer renewed, and expires: %s", self.what, reason)
+        self.end()
 
-    def _release(self, outcome: BlockEnd) -> None:
+    def release(self) -> None:
         """Begin to remove the lease from the cluster, unless that has begun."""
-        if self._releasing is None:
-            self._spare_seconds = self._validity.remaining() if self._is_valid() else 0
-            self._end()
-            attempt = partial(self._own.release, outcome)
-            release = self._connection.release(self._what, attempt)
-            self._releasing = self._connection.spawn(release, RELEASE_TASK)
+        if self.releasing is None:
+            self.spare_seconds = self.validity.remaining() if self.is_valid() else 0
+            self.end()
+            release = self.backend.release(self.what, self._delete_record)
+            self.releasing = self.backend.spawn(release, RELEASE_TASK)
 
-    async def _released(self, timeout: float | None = None) -> asyncio.Task[bool]:
+    async def _delete_record(self) -> bool:
+        """Make one attempt to delete the record. Return False if it was already deleted."""
+        return await call_command(self.caller, Locks.raftify_release_lock, *self.key, self.secret)
+
+    async def released(self, timeout: float | None = None) -> asyncio.Task[bool]:
         """Wait up to `timeout` seconds for the first attempt of the release, and return its task.
 
         The result of the task is False if the cluster had already deleted the record.
         """
-        assert self._releasing is not None
-        await asyncio.wait([self._releasing], timeout=timeout)
-        return self._releasing
+        assert self.releasing is not None
+        await asyncio.wait([self.releasing], timeout=timeout)
+        return self.releasing
 
     @asynccontextmanager
-    async def _until_lost(self) -> AsyncIterator[None]:
+    async def until_lost(self) -> AsyncIterator[None]:
         """Cancel the block when the lease is lost, and continue after it."""
-        scope = asyncio.timeout(None if self._is_valid() else 0)
+        scope = asyncio.timeout(None if self.is_valid() else 0)
         try:
             async with scope as self._scope:
                 yield
@@ -303,9 +312,9 @@ class Lease:
         finally:
             self._scope = None
 
-    def _begin_block(self, has_owner: Callable[[], bool]) -> None:
+    def begin_block(self, has_owner: Callable[[], bool]) -> None:
         """Renew the lease only while `has_owner` returns True, and begin to check for a suspend."""
-        self._has_owner = has_owner
+        self.has_owner = has_owner
         # A waiter makes no such checks. It relies on nothing yet, and there can be thousands.
         self._expire(_CHECK_INTERVAL)
 
@@ -316,14 +325,45 @@ class Lease:
         renewal does not change the timer, so the check can find a later deadline.
         """
         self._expiry.cancel()
-        if self._lost.is_set() or (seconds := self._validity.remaining()) <= 0:
-            self._end()
+        if self._lost.is_set() or (seconds := self.validity.remaining()) <= 0:
+            self.end()
         else:
-            self._expiry = self._loop.call_later(min(seconds, interval), self._expire, interval)
+            self._expiry = self.loop.call_later(min(seconds, interval), self._expire, interval)
 
     def _start_watch(self) -> None:
-        self._tasks.append(self._connection.spawn(self._watch()))
+        self._tasks.append(self.backend.spawn(self._watch()))
 
     async def _watch(self) -> None:
-        await self._own.wait_for_loss()
-        self._end()
+        has_room = 2 * self.backend.watches < _MAX_WATCHES
+        if has_room and await self.watch_deletion(self.key, self.token):
+            self.end()
+
+    async def watch_deletion(self, key: LockKey, after: int) -> bool:
+        """Return True when the record `key` is deleted after the revision `after`.
+
+        Return False if too many watches are in use, or if the watch fails or ends.
+        """
+        if self.backend.watches >= _MAX_WATCHES:
+            return False
+        self.backend.watches += 1
+        try:
+            async with aclosing(self.caller._changes_of_key(_table, key, after)) as changes:
+                async for change in changes:
+                    if change.deleted_keys(_table) or change.deleted_ranges(_table):
+                        return True
+        except RaftifyError:
+            return False
+        finally:
+            self.backend.watches -= 1
+        return False
+
+
+def _table(state: Locks) -> Table[LockKey, LockRecord]:
+    return state.raftify_locks
+
+
+async def _send_renewal(leases: list[Lease], timeout: float) -> list[int]:
+    """Renew leases with one call, and return the tokens of those that still exist."""
+    caller = leases[0].caller.with_options(timeout=timeout)
+    contenders = [(lease.key, lease.secret) for lease in leases]
+    return await call_command(caller, Locks.raftify_renew_locks, contenders)

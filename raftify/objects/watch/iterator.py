@@ -106,7 +106,7 @@ class ClosableIterator(Generic[T]):
 
 
 class ClusterWatch(ClosableIterator[T]):
-    """An asynchronous iterator over the changes in a cluster; see `Map.watch` and `Node.watch`.
+    """An asynchronous iterator over the changes in a cluster; see `Node.watch`.
 
     A quiet cluster and a lost one both send no changes. So the watches of a connection ask the
     leader every 5 s. If that takes more than 5 s, they are disconnected, and one warning is logged.

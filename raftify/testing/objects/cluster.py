@@ -1,4 +1,4 @@
-"""MemoryCluster: connects each `Node`, `Client` and `Cluster` of a test to a member in memory."""
+"""MemoryCluster: connects each `Node` and `Client` of a test to a member in memory."""
 
 from __future__ import annotations
 
@@ -69,10 +69,9 @@ class MemoryCluster:
     event loop. Each cluster gets one real member without data at its first use. Its periodic
     commands begin then. A base class uses the member of its subclass at the same address.
 
-    As in production, an address belongs to one class or to the coordination service, and to one
-    `Config.cluster_id`. The first use decides, and calls of the others raise PeerRejected. Callers
-    without a common address use different clusters. `node` and `client` use the first cluster of
-    their class.
+    As in production, an address belongs to one class and to one `Config.cluster_id`. The first use
+    decides, and calls of the others raise PeerRejected. Callers without a common address use
+    different clusters. `node` and `client` use the first cluster of their class.
 
     A `Node` with `pause_jobs=True` pauses the jobs of its cluster at each start of its `with`
     block, or at its first use without one. `clock` then runs no timer and records no effect.
@@ -236,7 +235,7 @@ class MemoryCluster:
         """Return the cluster that answers a caller of the class `kind` at `place`.
 
         Raises:
-            PeerRejected: an unrelated class, the coordination service or another cluster is there.
+            PeerRejected: an unrelated class or another cluster is there.
             ConfigError: the member there has a base class, so it would lack methods of `kind`.
         """
         with self._lock:
@@ -280,7 +279,7 @@ class _LastingStorage(MemStorage):
 
 @dataclass(eq=False)
 class _OneCluster:
-    """A cluster of a State class or of `CoordinationMachine`. Its first call starts it."""
+    """A cluster of a State class. Its first call starts it."""
 
     kind: type
     member: _OnLoop | None = None
@@ -382,7 +381,8 @@ async def _start(kind: Any, storage: MemStorage, clock: Clock, loop: _LoopThread
     member._definition = driver.definition
     member.driver = driver
     member.stack = await loop.stack.enter_async_context(AsyncExitStack())
-    raft = _new_node(replica, storage)
+    transport = MemoryNetwork().transport(_ADDRESS)
+    raft = Raft.bootstrap(1, _ADDRESS, storage, replica, transport=transport)
 
     def clocks() -> tuple[float, float]:
         # A leader measures `elapsed` from its first entry, but the clock can be older.
@@ -390,7 +390,8 @@ async def _start(kind: Any, storage: MemStorage, clock: Clock, loop: _LoopThread
 
     service = member._attach(raft, MemberEnvironment(clocks, starts_jobs=False), logger)
     member.stack.push_async_callback(service.wait_until_closed)
-    _run_node(raft, member.stack)
+    member.stack.push_async_callback(asyncio.wait_for, asyncio.create_task(raft.run()), None)
+    member.stack.push_async_callback(raft.quit)
     async with asyncio.timeout(_START_TIMEOUT):
         await raft.read_index()  # after a restart, the records are those of the whole log then
         while not service._shapes.is_done():  # noqa: ASYNC110 - another thread stores the shape
@@ -401,16 +402,6 @@ async def _start(kind: Any, storage: MemStorage, clock: Clock, loop: _LoopThread
     member.client_connection = tuple(_OnLoop(part, loop) for part in client._connected())
     clock._drivers.append(driver)
     return member
-
-
-def _new_node(machine: Any, storage: MemStorage) -> Raft[Any]:
-    transport = MemoryNetwork().transport(_ADDRESS)
-    return Raft.bootstrap(1, _ADDRESS, storage, machine, transport=transport)
-
-
-def _run_node(raft: Raft[Any], stack: AsyncExitStack) -> None:
-    stack.push_async_callback(asyncio.wait_for, asyncio.create_task(raft.run()), None)
-    stack.push_async_callback(raft.quit)
 
 
 class _LoopThread:

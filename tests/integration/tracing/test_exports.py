@@ -167,8 +167,8 @@ async def test_serve_does_not_start_after_an_exception_of_its_setup(tmp_path: Pa
     address = free_address()
     async with CliProcess() as cli:
         code, _, error = await cli.run(
-            "serve", f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}",
-            f"--setup={__name__}:fail_to_set_up",
+            "serve", "raftify:Locks", f"--address={address}", f"--cluster={address}",
+            f"--data-dir={tmp_path}", f"--setup={__name__}:fail_to_set_up",
         )  # fmt: skip
     assert code == 2
     assert "fail_to_set_up raised OSError at test_exports.py:" in error

@@ -47,7 +47,6 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
     config.write_text('cluster_id = "bank"\ntick_interval = -1')
     serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={data}")
     (joining := tmp_path / "joining.toml").write_text('cluster_id = "bank"')
-    without_class = [f"--address={free_address()}", f"--data-dir={data}2", f"--config={joining}"]
     async with program(
         "-m", "raftify.cli.main", *serve, BANK, f"--config={config}", "--name=alpha",
         RAFTIFY_TICK_INTERVAL="0.01",
@@ -64,7 +63,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
             ([BANK, f"--config={config}"], 2, "tick_interval must be above 0"),
             ([BANK], 2, str(data)),
             ([BANK, f"--data-dir={tmp_path / 'other'}"], 1, address),
-            (without_class, 2, "`serve MODULE:CLASS`"),
+            ([], 2, "MODULE:CLASS"),
         ]:
             code, _, error = await cli.run(*serve, *arguments)
             assert (code, message in error) == (expected, True), error
@@ -119,7 +118,7 @@ async def test_json_lines_of_the_node_and_of_its_child(tmp_path: Path, cli: CliP
     assert any("became leader" in line.get("message", "") for line in lines)
     assert datetime.fromisoformat(lines[-1].pop("time")).tzinfo is not None
     assert lines[-1] == {"level": "INFO", "logger": "talker", "message": "from the child"}
-    code, _, error = await cli.run(*serve, "--data-dir=data", "--console")
+    code, _, error = await cli.run(*serve, BANK, "--data-dir=data", "--console")
     assert (code, json.loads(error)["level"]) == (2, "ERROR")
 
 
@@ -131,7 +130,7 @@ def test_data_that_needs_an_operator_has_exit_code_2(
         "raftify.cli.commands.serve._run_node", AsyncMock(side_effect=kind("the reason"))
     )
     monkeypatch.setattr("raftify.cli.commands.serve.configure_logs", Mock())
-    assert main(["serve", "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
+    assert main(["serve", BANK, "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
     assert "the reason" in capsys.readouterr().err
 
 
@@ -141,7 +140,7 @@ def test_a_log_conflict_prevents_restarts(
     run = AsyncMock(side_effect=[CommittedLogConflict("the reason"), None])
     monkeypatch.setattr("raftify.cli.commands.serve._run_node", run)
     monkeypatch.setattr("raftify.cli.commands.serve.configure_logs", Mock())
-    serve = ["serve", "--address=a:1", "--cluster=a:1", f"--data-dir={tmp_path}"]
+    serve = ["serve", BANK, "--address=a:1", "--cluster=a:1", f"--data-dir={tmp_path}"]
     assert (main(serve), main(serve), run.call_count) == (2, 2, 1)
     assert capsys.readouterr().err.count("the reason") == 2
     (tmp_path / "CONFLICT").unlink()
@@ -155,18 +154,19 @@ def test_other_commands_do_not_import_the_programming_model() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("state", [[], [BANK], ["own:Own"]])
+@pytest.mark.parametrize("state", ["raftify:Locks", BANK, "own:Own"])
 async def test_files_in_the_current_directory_replace_no_library(
-    tmp_path: Path, state: list[str]
+    tmp_path: Path, state: str
 ) -> None:
     """An installed class must not add the directory at all: libraries try optional imports."""
-    for name in ("msgspec", *([] if "own:Own" in state else ["brotli"])):
+    for name in ("msgspec", *([] if state == "own:Own" else ["brotli"])):
         (tmp_path / f"{name}.py").write_text(f"raise SystemExit('imported {name}')")
     (tmp_path / "own.py").write_text("import raftify\nclass Own(raftify.State): count: int = 0")
     script = Path(sys.executable).with_name("raftify-cli")
+    start = ["-m", "raftify.cli.main"] if state == "raftify:Locks" else [str(script)]
     address = free_address()
     async with program(
-        *([str(script)] if state else ["-m", "raftify.cli.main"]), "serve", *state,
+        *start, "serve", state,
         f"--address={address}", f"--cluster={address}", "--data-dir=data",
         f"--http={free_address()}",
         cwd=tmp_path, PYTHONDONTWRITEBYTECODE="yes",  # a fork would have the libraries already
@@ -182,3 +182,17 @@ def test_a_directory_that_all_users_can_change_is_not_searched(
     monkeypatch.chdir(tmp_path)
     with pytest.raises(ConfigError, match="all users can put code into the current directory"):
         import_callable("shared_module:Own")
+
+
+@pytest.mark.slow
+async def test_a_state_machine_needs_no_module_of_objects(tmp_path: Path) -> None:
+    code = (
+        "import sys; sys.modules['raftify.objects'] = None; import raftify.cli.main as m; m.main()"
+    )
+    address = free_address()
+    async with program(
+        "-c", code, "serve", "tests.support.machines:Tally", f"--address={address}",
+        f"--cluster={address}", f"--data-dir={tmp_path}",
+        PYTHONDONTWRITEBYTECODE="yes",  # a fork would have the modules already
+    ) as server:  # fmt: skip
+        await read_until(server, "node 1 serves")

@@ -7,8 +7,6 @@ import json
 import pytest
 
 from raftify.cli.format import bytes_content, preview, view_entry
-from raftify.coordination.store.operations import Put
-from raftify.coordination.store.protocol import COMMANDS
 from raftify.core.membership.confchange_codec import encode_conf_change, encode_conf_change_v2
 from raftify.core.types import (
     ConfChange,
@@ -150,10 +148,3 @@ def test_preview_never_splits_a_character(data: bytes, limit: int | None, shown:
 
 def test_incomplete_character_is_binary_data() -> None:
     assert bytes_content("é".encode()[:1]) == {"data_hex": "c3"}
-
-
-def test_a_command_of_the_coordination_service_is_shown_as_a_call() -> None:
-    grant = COMMANDS[b"coordination/1/grant"].encode_request([100.0], {})
-    assert view_entry(Entry(data=grant)).text == "grant(100.0, 0)"
-    put = COMMANDS[b"coordination/1/put"].encode_request([Put(b"d", b"\x1b")], {})
-    assert "value=b'\\x1b'" in view_entry(Entry(data=put)).text

@@ -3,7 +3,7 @@
 The table has one record for each *contender*: a holder or a waiter. Its key is the name of the lock
 and a *token*, the revision of the request. The lowest token of a name holds the lock, so the lock
 is fair. A call through a held lock runs only while its record exists (`leader/calls/fences.py`).
-`api/locks.py` is the client of these commands.
+`objects/locks/` is the client of these commands.
 
 Each record has a deadline in `context().elapsed`, which its client moves with each renewal. No
 timer deletes an expired record. The waiter behind it does that. For example, the tokens 7 and 9
@@ -38,9 +38,7 @@ from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
 from raftify.errors import ConfigError
-from raftify.errors.arguments import text
-from raftify.objects.locks.lease import RENEWAL_BATCH
-from raftify.objects.locks.waits import MIN_TTL, check_seconds
+from raftify.errors.arguments import MAX_SECONDS, short_repr, text
 from raftify.objects.state.context import context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.state import State, command, query
@@ -54,6 +52,10 @@ LOCK_TABLE: Final = "raftify_locks"
 LOCK_FIELDS: Final = (LOCK_TABLE, "raftify_lock_search")
 #: The bytes of the secret of a request, and of its stored hash.
 SECRET_BYTES: Final = 16
+#: The maximum number of contenders in one renewal, because all other commands wait for it.
+RENEWAL_BATCH: Final = 400
+#: The shortest TTL in seconds.
+MIN_TTL: Final = 0.1
 #: The longest TTL in seconds. No command frees the lock of a dead holder earlier.
 MAX_TTL: Final = 3600
 #: The longest name of a lock in bytes. A key must have room for it, even if each byte is escaped.
@@ -130,6 +132,9 @@ class Locks(State):
     It adds the query `lock_holders`. Its other methods and its two fields begin with `raftify_`,
     and are only for raftify. A watch of all fields omits their changes, and `check` does not call
     them. A release can add this base class like new fields, without a migration.
+
+    A program that needs only locks uses this class itself: `raftify-cli serve raftify:Locks` or
+    `Node(Locks, ...)` runs a member, and `Client(Locks, ...)` calls it.
 
     Raises:
         ConfigError: when a subclass is defined, if it uses one of these names.
@@ -243,6 +248,18 @@ def check_lock_name(name: object) -> str:
             f"name can have at most {_MAX_NAME_BYTES} bytes, not {size}: use a hash of a long name"
         )
     return checked
+
+
+def check_seconds(
+    name: str, value: object, minimum: float = 0, maximum: float = MAX_SECONDS
+) -> float:
+    """Return the argument `name`, or raise ConfigError if it is not a valid number of seconds."""
+    is_bool = isinstance(value, bool)
+    if is_bool or not isinstance(value, int | float) or not minimum <= value <= maximum:
+        raise ConfigError(
+            f"{name} must be {minimum} to {maximum:.0f} seconds, not {short_repr(value)}"
+        )
+    return value
 
 
 def _check_names(kind: type) -> None:
