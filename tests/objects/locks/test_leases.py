@@ -7,31 +7,21 @@ import math
 import sys
 import time
 from collections.abc import Awaitable, Iterator
-from contextlib import (
-    AbstractContextManager,
-    suppress,
-)
+from contextlib import AbstractContextManager, suppress
 from itertools import chain, cycle, repeat
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from raftify import (
-    ConfigError,
-    LeaseLost,
-    NodeStopped,
-    OutcomeUnknown,
-    Rejected,
-    WaitTimeout,
-)
+from raftify import ConfigError, LeaseLost, NodeStopped, OutcomeUnknown, Rejected, WaitTimeout
 from raftify.errors import DeadlineExceeded, Overloaded
 from raftify.objects.locks import lease as leases
 from raftify.objects.locks.backend import LOGGER
 from raftify.testing.simulation import LinkConditions
+from raftify.testing.simulation.cluster import virtual_time
 from tests.objects.locks.depot import use
 from tests.objects.locks.sites import Site, with_site
-from tests.support.simulation import virtual_time
 
 
 @with_site
