@@ -183,7 +183,8 @@ class StateLock(Generic[S]):
         block, _LOOKUP.block = _LOOKUP.block, None
         # The lookup belongs to this call only if the same code has made it for the same object. For
         # example, `stack.push` also looks up `__exit__`, but for a block that has already begun.
-        frame = sys._getframe(2)
+        frame = sys._getframe(1)
+        frame = frame.f_back or frame  # the first function of a greenlet has no caller
         code = frame.f_code
         is_paired = _LOOKUP.origin in ((code, None), (code, id(entered)))
         if block is None or not is_paired or not block.has_owner():

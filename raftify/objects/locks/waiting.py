@@ -91,6 +91,7 @@ class LockRequest:
             if lease.is_valid():
                 return lease
             lease.release()
+            lease.backend.check_open()
             LOGGER.warning(
                 "lost its place among the waiters for %s", lease.with_failure(lease.what)
             )

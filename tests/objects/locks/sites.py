@@ -46,5 +46,7 @@ def with_site(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
             )
             await asyncio.wait_for(test(site, **arguments), 200)
 
-    vars(run)["__signature__"] = inspect.signature(test)
-    return replicated(Depot, 1, invariants=False, proposal_timeout=1.0)(run)
+    _, *parameters = inspect.signature(test).parameters.values()
+    simulation = replicated(Depot, 1, invariants=False, proposal_timeout=1.0)(run)
+    vars(simulation)["__signature__"] = inspect.Signature(parameters)
+    return simulation
