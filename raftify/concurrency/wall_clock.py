@@ -1,4 +1,4 @@
-"""The rules for the stored times `context().now` and `entry_time`, if wall clocks can be wrong.
+"""The rules for `context().now` and the times in the log, if wall clocks can be wrong.
 
 Wall clocks differ a little, so a new leader can be behind the last one. `now` should not go back
 then. But if it never went back, one command on a clock that is ten years ahead would stop it for

@@ -98,10 +98,8 @@ class Service:
             cancelled then. A plain future costs the least, because the node does not check its
             result: set only bytes or a RaftifyError.
         start_query: `start_query(data, future)` starts the work for `Raft.query`, instead of the
-            state machine and while `apply` continues. Unless the query is stale, its caller gets
-            the result only if the state machine had applied all writes that were acknowledged
-            before the query began. A leader can call the handler before it knows that. It then may
-            drop the result and call it again, so the handler must have no effect.
+            state machine and while `apply` continues. Unless the query is stale, the state machine
+            has then applied all writes that were acknowledged before the query began.
 
             Set bytes or a RaftifyError on `future`, at once or later. If you do it later, check
             `done()` first: the node fails the future at the deadline and when it stops, and cancels

@@ -92,7 +92,6 @@ from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import split_call
 from raftify.objects.watch.history import ChangeHistory, WatchRequest, WatchUpdate
-from raftify.objects.watch.prompt_apply import PromptApply
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
 from raftify.raft.service import Caller, Service
@@ -224,9 +223,7 @@ class MemberService:
         reporting = report_jobs(raft, self._definition, now, self._read_records)
         background.add(asyncio.create_task(reporting), "count the jobs")
         interval = _DUE_JOBS_INTERVAL if environment.starts_jobs else _TEST_DUE_JOBS_INTERVAL
-        self._due_jobs = DueJobs(
-            raft.state_machine(), PromptApply(raft), now, self._read_records, interval
-        )
+        self._due_jobs = DueJobs(raft.state_machine(), now, self._read_records, interval)
         background.add(asyncio.create_task(self._due_jobs.run()), "count the jobs for workers")
 
     def _create_effects(self, environment: MemberEnvironment) -> EffectRunner:
@@ -522,7 +519,7 @@ class Member(StateCaller[S]):
         # `read_index` also waits for the repair of a wrong state, which needs a leader anyway.
         if not self._is_stale or raft.state_machine().is_wrong:
             await raft.read_index(timeout=timeout)
-        elif not service.has_data or raft.state_machine().is_late:
+        elif not service.has_data:
             await raft.query(EMPTY_QUERY, stale=True, timeout=timeout)
         limit = DebuggableTimeout(deadline.at, timeout)
         try:

@@ -77,7 +77,6 @@ from raftify.objects.watch.conversions import (
     replaced_fields,
     selects,
 )
-from raftify.objects.watch.prompt_apply import PromptApply
 from raftify.raft.api.raft import Raft
 
 #: Above this size in bytes, the history drops its oldest quarter.
@@ -295,19 +294,18 @@ class ChangeHistory:
         # Each selected key begins with these bytes. An entry that does not contain them, and has no
         # deleted range, need not be decoded.
         prefix = _common_prefix(request.low[:MAX_KEY_BYTES], request.high)
-        async with PromptApply(self._raft):
-            while not self._has_ended:
-                head, pending = await self._step(request, after, prefix)
-                after = pending[0].revision
-                if pending[0].transactions or (after > reported and self._loop.time() >= due):
-                    yield pending.pop()
-                    reported = after
-                    due = self._loop.time() + _PROGRESS_SECONDS
-                if after < head.revision:
-                    continue
-                with suppress(TimeoutError):
-                    async with asyncio.timeout_at(due if after > reported else None):
-                        await self._wait_for_change(head)
+        while not self._has_ended:
+            head, pending = await self._step(request, after, prefix)
+            after = pending[0].revision
+            if pending[0].transactions or (after > reported and self._loop.time() >= due):
+                yield pending.pop()
+                reported = after
+                due = self._loop.time() + _PROGRESS_SECONDS
+            if after < head.revision:
+                continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(due if after > reported else None):
+                    await self._wait_for_change(head)
 
     async def _step(
         self, request: WatchRequest, after: int, prefix: bytes

@@ -9,11 +9,11 @@ it has computed from an old state.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from typing import Any
 
 from raftify.errors import ConfigError, RaftifyError, is_retryable
-from raftify.errors.arguments import check_bool, check_plain_function, seconds, short_repr
+from raftify.errors.arguments import check_bool, seconds, short_repr
 from raftify.raft.api.arguments import check_term
 from raftify.raft.client.payloads import payload
 from raftify.raft.node.node import RaftNode
@@ -34,9 +34,7 @@ class Leadership:
         #: The term in which `append` works.
         self.term = term
 
-    def append(
-        self, data: bytes, *, use_reserve: bool = False, on_commit: Callable[[], bool] | None = None
-    ) -> asyncio.Future[bytes]:
+    def append(self, data: bytes, *, use_reserve: bool = False) -> asyncio.Future[bytes]:
         """Replicate an entry that no client can propose; return the future result of `apply`.
 
         `apply` recognizes it by `entry_is_from_leader`. Entries are appended in the order of the
@@ -48,27 +46,14 @@ class Leadership:
             use_reserve: the entry may exceed the storage quota, up to an eighth of
                 `Config.storage_reserve_bytes`. Use it for entries that do not enlarge the state,
                 so that users can delete data when the storage is full.
-            on_commit: a function without arguments. It is called on the event loop when the entry
-                is committed, before `apply` and in the order of the log. It is not called if the
-                future is done by then. If it knows the outcome of `apply`, it can set the result of
-                the future that your `Service` has returned, and return True. Otherwise it returns
-                False. An exception or another value is logged, and counts as False. After True,
-                later reads see the entry, but `ServiceCalls.request` does not wait until it is
-                applied. `apply` must accept such an entry: the node logs an error if it raises
-                RejectEntry, but cannot take the answer back.
 
         Raises:
             ConfigError: an argument is invalid.
         """
         header = RESERVE_HEADER if check_bool("use_reserve", use_reserve) else LEADER_HEADER
-        if on_commit is not None:
-            check_plain_function(on_commit)
         loop = self._node.state.check_loop()
         queue = self._node.context.queue
-        future = queue.put_proposal(header + payload(data), loop, float("inf"), self.term)
-        if on_commit is not None and not future.done():
-            queue.commit_callbacks[future] = on_commit
-        return future
+        return queue.put_proposal(header + payload(data), loop, float("inf"), self.term)
 
     @property
     def available_bytes(self) -> int:
@@ -174,8 +159,7 @@ class ServiceCalls:
         """Send `data` to the leader's `Service`; return its result. `data` is not appended.
 
         A follower forwards the request like a proposal, and waits until it has applied all entries
-        that the leader had applied with the result. These lack an entry that the service has
-        answered at its commit (`Leadership.append`).
+        that the leader had applied with the result.
 
         Args:
             timeout: seconds; by default `Config.proposal_timeout`.

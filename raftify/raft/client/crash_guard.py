@@ -20,8 +20,7 @@ fails. The next read goes to node 2.
 Invariants:
 
 - A query that a member without isolation may be running is sent again only after an answer of that
-  member, such as NotLeader, NodeStopped or its view of the cluster. A member does not answer
-  NotLeader if the query can be the cause of that (`node/apply/overlap.py`).
+  member, such as NotLeader, NodeStopped or its view of the cluster.
 - No relay forwards such a query, because it would repeat it. The relay answers it from its state.
 - A busy client needs no questions, because each response shows that the member works.
 """

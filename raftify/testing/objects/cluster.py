@@ -359,17 +359,10 @@ class _MemberDriver(JobDriver):
         return self._loop.submit(submit()).result()
 
     def records(self) -> AbstractContextManager[Reader]:
-        self._catch_up()
         return closing(self._replica.reader())
 
     def revision(self) -> int:
-        self._catch_up()
         return self._replica.head.revision - 1  # the first transaction stores the shape
-
-    def _catch_up(self) -> None:
-        """Wait for the changes of the clients, which get their results before `apply`."""
-        if self._replica.is_late:
-            self._loop.submit(self._member.raft.read_index()).result()
 
 
 async def _start(kind: Any, storage: MemStorage, clock: Clock, loop: _LoopThread) -> _MemoryMember:

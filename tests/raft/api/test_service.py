@@ -22,7 +22,6 @@ from raftify.errors import (
     QueryFailed,
     QuotaExceeded,
     RaftifyError,
-    RejectEntry,
     SessionExpired,
     UnsupportedCommand,
     is_retryable,
@@ -288,74 +287,6 @@ async def test_invalid_arguments(cluster: SimulatedCluster) -> None:
     for data, use_reserve in ((text, False), (b"", text)):
         with pytest.raises(ConfigError):
             await leadership.append(data, use_reserve=use_reserve)
-    for on_commit in (text, cast("Any", asyncio.sleep)):
-        with pytest.raises(ConfigError, match="expected a function without `async`"):
-            await leadership.append(b"", on_commit=on_commit)
-
-
-def result_of_a_cancelled_future() -> bool:
-    raise asyncio.CancelledError
-
-
-@pytest.mark.parametrize("on_commit", [result_of_a_cancelled_future, lambda: "no"])
-@simulated(1, machine=Journal)
-async def test_a_fault_in_on_commit_is_logged_and_does_not_stop_the_leader(
-    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture, on_commit: Any
-) -> None:
-    raft = (await cluster.leader()).raft
-    leadership = raft.extension.leadership(raft.metrics().term)
-    cluster.logger.setLevel("ERROR")
-    cluster.logger.addHandler(caplog.handler)
-    assert await leadership.append(b"a", on_commit=on_commit) == b"1"
-    assert "`on_commit` of entry" in caplog.text
-
-
-class Refusing(Journal):
-    def apply(self, data: bytes) -> bytes:
-        raise RejectEntry(data.decode())
-
-
-@simulated(1, machine=Refusing)
-async def test_an_answer_for_an_entry_that_apply_rejects_is_logged(
-    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    raft = (await cluster.leader()).raft
-    leadership = raft.extension.leadership(raft.metrics().term)
-    cluster.logger.setLevel("ERROR")
-    cluster.logger.addHandler(caplog.handler)
-    for is_answered in (False, True):
-        with pytest.raises(RejectEntry):
-            await leadership.append(b"a", on_commit=is_answered.__bool__)
-        assert ("`on_commit` has answered its callers" in caplog.text) == is_answered
-
-
-@simulated(machine=Journal)
-async def test_on_commit_runs_before_apply_and_only_for_a_committed_entry(
-    cluster: SimulatedCluster, caplog: pytest.LogCaptureFixture
-) -> None:
-    leader = await cluster.leader()
-    leadership = leader.raft.extension.leadership(leader.raft.metrics().term)
-    cluster.logger.setLevel("ERROR")
-    cluster.logger.addHandler(caplog.handler)
-    seen: list[list[bytes]] = []
-
-    def on_commit() -> bool:
-        seen.append([*journal(leader.raft)])
-        return True
-
-    def fail() -> bool:
-        raise ValueError
-
-    assert await leadership.append(b"a", on_commit=fail) == b"1"
-    assert "`on_commit` of entry" in caplog.text
-    assert await leadership.append(b"b", on_commit=on_commit) == b"2"
-    cluster.network.isolate(leader.name)
-    with pytest.raises(OutcomeUnknown):
-        await leadership.append(b"c", on_commit=on_commit)
-    cluster.heal()
-    await cluster.converge()
-    await asyncio.sleep(0.5)
-    assert (seen, leader.runtime.context.queue.commit_callbacks) == ([[b"a"]], {})
 
 
 @simulated(machine=Journal)

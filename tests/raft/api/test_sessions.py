@@ -103,29 +103,31 @@ async def test_snapshots_contain_the_sessions(cluster: SimulatedCluster) -> None
     assert (tally(late).restored, tally(late).counts.total()) == (1, 2)
 
 
-async def entry_time_error(cluster: SimulatedCluster, node: SimulatedNode, error: float) -> float:
-    """Propose an entry while the clock of `node` has `error`. Return the error of `entry_time`."""
+async def stamp_error(cluster: SimulatedCluster, node: SimulatedNode, error: float) -> float:
+    """Propose an entry while the clock of `node` has `error`. Return the error of its stamp."""
     vars(node.runtime)["wall_clock_offset"] = error
     await node.raft.session().propose(b"a")
-    return node.machine.entry_time - WALL_CLOCK_START - cluster.now
+    return node.runtime._runner.sessions._time / 1e6 - WALL_CLOCK_START - cluster.now
 
 
 @simulated(1)
-async def test_entry_time_follows_a_large_step_back_but_no_unset_clock(
+async def test_the_time_of_the_log_follows_a_large_step_back_but_no_unset_clock(
     cluster: SimulatedCluster,
 ) -> None:
     node = await cluster.leader()
-    assert await entry_time_error(cluster, node, 3e8) == pytest.approx(3e8, abs=1)
+    assert await stamp_error(cluster, node, 3e8) == pytest.approx(3e8, abs=1)
     for error in (0, -30, -WALL_CLOCK_START):
-        assert await entry_time_error(cluster, node, error) == pytest.approx(0, abs=1)
+        assert await stamp_error(cluster, node, error) == pytest.approx(0, abs=1)
 
 
 @simulated(3)
-async def test_a_majority_overrules_a_wrong_clock_in_entry_time(cluster: SimulatedCluster) -> None:
+async def test_a_majority_overrules_a_wrong_clock_in_the_time_of_the_log(
+    cluster: SimulatedCluster,
+) -> None:
     leader = await cluster.leader()
     await cluster.until(lambda: leader.raft.extension.majority_clock() is not None)
     for error in (3e8, -3600):
-        assert await entry_time_error(cluster, leader, error) == pytest.approx(0, abs=1)
+        assert await stamp_error(cluster, leader, error) == pytest.approx(0, abs=1)
 
 
 @simulated(3)

@@ -34,7 +34,7 @@ import asyncio
 import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import islice
 from typing import Final, NamedTuple
@@ -86,7 +86,6 @@ class DueJobs:
     """The streams of the idle workers of one member. Use it on the event loop.
 
     Args:
-        prompt_apply: the member applies no entry late while a block of it runs.
         clocks: returns the wall clock and the elapsed time, in seconds.
         read: runs a function on the stored records, on a thread.
         interval: the longest time between two counts, in seconds.
@@ -95,12 +94,10 @@ class DueJobs:
     def __init__(
         self,
         replica: Replica,
-        prompt_apply: AbstractAsyncContextManager[None],
         clocks: Callable[[], tuple[float, float]],
         read: Callable[[Callable[[Reader], DueCount]], Awaitable[DueCount]],
         interval: float,
     ) -> None:
-        self._prompt_apply = prompt_apply
         self._clocks = clocks
         self._read = read
         self._interval = interval
@@ -129,15 +126,14 @@ class DueJobs:
         group = _Group(data[GROUP_BYTES:].decode(errors="replace"), data[:GROUP_BYTES])
         signaled_at = -1
         try:
-            async with self._prompt_apply:
-                while not self._has_ended:
-                    has_job = self._signaled[group] < self._due[group.effect]
-                    if has_job and signaled_at < self._counts:
-                        self._signaled[group] += 1
-                    else:
-                        await self._wait(group)
-                    signaled_at = self._counts
-                    yield b"due"
+            while not self._has_ended:
+                has_job = self._signaled[group] < self._due[group.effect]
+                if has_job and signaled_at < self._counts:
+                    self._signaled[group] += 1
+                else:
+                    await self._wait(group)
+                signaled_at = self._counts
+                yield b"due"
         finally:
             # A client can name any number of groups before the next count.
             if group not in self._waiters:

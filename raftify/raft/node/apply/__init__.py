@@ -1,7 +1,6 @@
 """Calls the user's state machine: committed entries, restored snapshots and reads.
 
 applier.py            decides which entries or which snapshot the state machine receives next
-delay.py              collects the entries that no call waits for, to apply them together
 runner.py             makes each call of the state machine, one at a time
 call_lock.py          passes the state machine to the waiting calls, many in one iteration
 condition.py          knows whether the state may be read, saved or used by a leader
@@ -9,6 +8,5 @@ state_comparison.py   compares the digests of the members, and reacts to a diffe
 causes.py             explains in the message of a timeout why entries are not applied yet
 persistence.py        opens and closes the files of a `PersistentStateMachine`
 reads.py              lets concurrent reads share one read index
-overlap.py            runs a single query on the leader during its round of heartbeats
 queries.py            answers a batch of queries with the `query` method of the state machine
 """

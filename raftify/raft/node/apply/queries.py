@@ -21,7 +21,7 @@ import inspect
 from collections import deque
 from collections.abc import Awaitable, Callable
 from itertools import chain, islice
-from typing import Final, Protocol
+from typing import Final
 
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.errors import QueryFailed
@@ -43,16 +43,6 @@ Query = tuple[asyncio.Future[bytes], bytes]
 #: - Each future can be done at any time, because its caller has gone or its deadline has passed.
 #: - An exception of the function fails all queries of the batch that have no result.
 AnswerQueries = Callable[[list[Query]], Awaitable[None]]
-
-
-class QueryHost(Protocol):
-    """Answers all queries of a node, with its `Service` or else with its state machine."""
-
-    async def answer_queries(self, queries: list[Query]) -> None:
-        """See `AnswerQueries`."""
-
-    def start_query(self, data: bytes, future: asyncio.Future[bytes]) -> bool:
-        """Pass one query to the `Service` at once. Return False if none answers the queries."""
 
 
 def machine_queries(runner: StateMachineRunner, background: BackgroundTasks) -> AnswerQueries:

@@ -7,7 +7,7 @@ before it appends them. Other entries are not changed. A stamp has two times:
 - The leader's wall clock, for timestamps. A majority of the voters overrules a wrong one
   (`concurrency/wall_clock.py`).
 - The monotonic time since this leader's previous stamp, or since its election. The `SessionTable`
-  of each member adds these values up to the *elapsed time*, with which sessions and leases expire.
+  of each member adds these values up to the *elapsed time*, with which sessions expire.
 
 A stamp also has a checksum of the cluster's UID. And it has a flag that is set if the proposal
 names a term, as in `Raft.propose(data, term=4)`. Only the leader's own program can name a term. So

@@ -21,8 +21,7 @@ Example: a follower steps an append with entry 7. Ready 12 contains the entry an
 loop passes the entry to `LogWriter`, keeps the response, and continues with other work. When Ready
 12 is durable, a later iteration sends the response. When entry 7 is committed, another Ready
 contains it. The loop passes it to `ConfChangeApplier`, in case it changes the membership, and then
-through `ApplyDelay` to `Applier`. A leader sends its appends at once, while it writes the same
-entries.
+to `Applier`. A leader sends its appends at once, while it writes the same entries.
 
 The loop also starts the log of a new node with the first membership (`bootstrap`, `first_log`), and
 starts an election on request (`campaign_when_idle`).
@@ -46,10 +45,9 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from raftify.core.ready import Ready
-from raftify.core.types import Entry, Message, MessageType, Role, Snapshot
+from raftify.core.types import Message, MessageType, Role, Snapshot
 from raftify.errors import MalformedMessage, OutcomeUnknown, RaftifyError, Rejected
 from raftify.raft.node.apply.applier import Applier
-from raftify.raft.node.apply.delay import ApplyDelay
 from raftify.raft.node.loop.catch_up import CatchUpPacer
 from raftify.raft.node.loop.commit_broadcaster import CommitBroadcaster
 from raftify.raft.node.loop.conf_applier import ConfChangeApplier
@@ -108,7 +106,6 @@ class RaftLoop:
         log: WriteBehindLog,
         writer: LogWriter,
         applier: Applier,
-        delay: ApplyDelay,
         conf_changes: ConfChangeApplier,
         requests: RequestQueue,
         quota: StorageQuota,
@@ -119,7 +116,6 @@ class RaftLoop:
         self._log = log
         self._writer = writer
         self._applier = applier
-        self._delay = delay
         self._conf_changes = conf_changes
         self._requests = requests
         self._quota = quota
@@ -381,17 +377,8 @@ class RaftLoop:
         self._raw.advance_append_async(ready)
         if committed:
             self._advance_applied(conf_applied)
-            self._pass_on_committed(committed)
-
-    def _pass_on_committed(self, entries: list[Entry]) -> None:
-        """Let the leader's program answer the callers of `entries`, and have them applied."""
-        is_awaited = False
-        if self._raw.role is Role.LEADER:
-            answered = self._requests.on_committed(entries)
-            is_awaited = len(answered) < len(entries)
-            if answered:
-                self._delay.on_answered(answered[-1])
-        self._delay.on_committed(entries, is_awaited=is_awaited)
+            self._applier.enqueue(committed)
+            self._applier.advance_to(conf_applied)
 
     def _begin_snapshot(self, snapshot: Snapshot) -> Membership | None:
         """Apply the membership of a received snapshot, and pause the applier until the restore."""
@@ -399,7 +386,6 @@ class RaftLoop:
             return None
         membership = SnapshotDescriptor.decode(snapshot.data).membership
         self._conf_changes.membership = membership
-        self._delay.end()
         self._applier.pause_for_snapshot(snapshot.metadata.index)
         return membership
 

@@ -14,8 +14,7 @@ no `query`.
   and otherwise to the state machine. `ReadBatcher` has their limits, and obtains their read index.
   Queries also wait for `StateComparison`, which compares digests of the members' states. They wait
   until its check at the node's start has passed, and while this node's state is known to differ.
-  The queries of a `Service` also wait while a damaged state is rebuilt. Only an `OverlappedQuery`
-  calls `start_query` directly, after the same checks.
+  The queries of a `Service` also wait while a damaged state is rebuilt.
 - A stream runs on any member. The client fetches each message with a call of `read_stream`. Between
   two such calls, the stream is *idle*.
 
@@ -52,6 +51,7 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from raftify.errors import (
@@ -70,7 +70,7 @@ from raftify.errors import (
 from raftify.raft.node.apply.queries import Query, machine_queries
 from raftify.raft.node.apply.runner import StateMachineRunner
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.service import Caller, Service, StartRequest, response_bytes
+from raftify.raft.service import Caller, Service, StartQuery, StartRequest, response_bytes
 from raftify.raft.state_machine import AbstractStateMachine
 from raftify.raft.wire.records import StreamPart
 
@@ -159,7 +159,7 @@ class ServiceHost:
         self._service = service
         self._is_starting = False
         if service.start_query is not None:
-            self._answer = self._start_queries
+            self._answer = partial(self._start_queries, service.start_query)
         self._state.notify()
 
     def on_tick(self) -> None:
@@ -338,7 +338,7 @@ class ServiceHost:
             await self._state.wait_forever_until(lambda: not self._is_starting)
         await self._answer(queries)
 
-    async def _start_queries(self, queries: list[Query]) -> None:
+    async def _start_queries(self, start_query: StartQuery, queries: list[Query]) -> None:
         """Pass all queries to the `Service`, which resolves their futures later."""
         # `StateComparison` checks this node's state against the agreed digests, at the start and
         # then periodically. No query may read the state before the first check, or after a check
@@ -348,20 +348,14 @@ class ServiceHost:
             await self._condition.wait_for_verdict()
             await self._state.wait_forever_until(lambda: not self._condition.damage)
         for future, data in queries:
-            if not future.done():
-                self.start_query(data, future)
+            if future.done():
+                continue
+            try:
+                start_query(data, future)
+            except Exception as error:  # noqa: BLE001 - passed to the caller
+                if not future.done():
+                    future.set_exception(self._failure("start_query", QueryFailed, error))
         queries.clear()
-
-    def start_query(self, data: bytes, future: asyncio.Future[bytes]) -> bool:
-        """Pass a query to the `Service` now. Return False if it does not answer the queries."""
-        if self._service is None or self._service.start_query is None:
-            return False
-        try:
-            self._service.start_query(data, future)
-        except Exception as error:  # noqa: BLE001 - passed to the caller
-            if not future.done():
-                future.set_exception(self._failure("start_query", QueryFailed, error))
-        return True
 
     # -- streams ----------------------------------------------------------------------------
 

@@ -77,8 +77,6 @@ class RaftLoopQueue:
         self.messages: deque[Message] = deque()
         self.calls: deque[Callable[[], None]] = deque()
         self.proposals: list[Proposal] = []
-        #: The `on_commit` of `Leadership.append`, by the future of its proposal.
-        self.commit_callbacks: dict[asyncio.Future[bytes], Callable[[], bool]] = {}
         self.tick_due = False
         #: The number of the last Ready that is durable.
         self.persisted_number = 0

@@ -1,9 +1,8 @@
-"""A single query runs on the leader while a quorum confirms that leader."""
+"""A query runs only after its read index, and a command is answered only after `apply`."""
 
 from __future__ import annotations
 
 import asyncio
-import gc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -11,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, NotLeader, ProposalDropped
+from raftify.errors import DeadlineExceeded, NotLeader
 from raftify.testing.simulation import SimulatedNode
 from raftify.testing.simulation.network.network import LinkConditions
 from tests.support.states import Bank, Members, SimulatedClient, replicated
@@ -69,39 +68,20 @@ async def distant_followers(members: Members) -> AsyncIterator[Scene]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seconds", [0.001, DELAY, 10 * DELAY])
 @replicated(Bank)
-async def test_a_query_runs_once_and_during_its_round(members: Members, seconds: float) -> None:
+async def test_a_query_waits_for_its_round(members: Members) -> None:
     async with distant_followers(members) as scene:
-        members.callers[scene.leader].latency = seconds
-        start = members.cluster.now
         read = scene.read()
-        await members.cluster.until(lambda: bool(scene.started))
-        assert members.cluster.now - start < DELAY
-        assert await read == 1
-        assert members.cluster.now - start >= 2 * DELAY
-        with pytest.raises(KeyError):
-            await scene.read("missing")
-        assert len(scene.started) == 2
-
-
-@pytest.mark.slow
-@replicated(Bank)
-async def test_concurrent_queries_wait_for_their_round(members: Members) -> None:
-    async with distant_followers(members) as scene:
-        leader = members.callers[scene.leader]
-        both = leader.run(lambda _: asyncio.gather(*(leader.read(Bank.balance, "a") for _ in "12")))
-        reads = asyncio.create_task(both)
-        await asyncio.sleep(DELAY)
+        await asyncio.sleep(1.5 * DELAY)
         assert not scene.started
-        assert await reads == [1, 1]
+        assert (await read, len(scene.started)) == (1, 1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("account", "expected"), [("a", 2), ("new", 1)])
 @replicated(Bank)
-async def test_a_deposed_leader_drops_its_result_and_its_error(
-    members: Members, caplog: pytest.LogCaptureFixture, account: str, expected: int
+async def test_a_deposed_leader_runs_no_query(
+    members: Members, account: str, expected: int
 ) -> None:
     async with distant_followers(members) as scene:
         scene.leader.raft.runtime_config.tick = False  # it does not notice that it has no quorum
@@ -112,18 +92,16 @@ async def test_a_deposed_leader_drops_its_result_and_its_error(
         api = scene.leader.runtime.api
         read = asyncio.create_task(scene.leader.call(lambda _: api.query(data, timeout=30)))
         await asyncio.sleep(1)
-        assert ([future.done() for future in scene.started], read.done()) == ([True], False)
+        assert (scene.started, read.done()) == ([], False)
         scene.leader.raft.runtime_config.tick = True
         with pytest.raises(NotLeader):
             await read
         assert await scene.read(account) == expected
-    gc.collect(0)
-    assert "never retrieved" not in caplog.text
 
 
 @pytest.mark.slow
 @replicated(Bank)
-async def test_a_higher_read_index_repeats_the_query(members: Members) -> None:
+async def test_a_query_waits_for_the_index_of_the_next_leader(members: Members) -> None:
     """The node's own read continues with the next leader, which has a newer state."""
     async with distant_followers(members) as scene:
         scene.leader.raft.runtime_config.tick = False
@@ -131,22 +109,10 @@ async def test_a_higher_read_index_repeats_the_query(members: Members) -> None:
         await members.call(scene.followers[0], Bank.deposit, "a")
         read = asyncio.create_task(members.read(scene.leader, Bank.balance, "a"))
         await asyncio.sleep(0.5)
-        assert len(scene.started) == 1
+        assert not scene.started
         scene.leader.raft.runtime_config.tick = True
         members.cluster.heal()
-        assert (await read, len(scene.started)) == (2, 2)
-
-
-@replicated(Bank)
-async def test_a_query_is_repeated_if_the_state_was_rebuilt_during_its_round(
-    members: Members,
-) -> None:
-    async with distant_followers(members) as scene:
-        read = scene.read()
-        await members.cluster.until(lambda: any(future.done() for future in scene.started))
-        scene.leader.runtime._runner.condition.note_loaded_position()
-        scene.leader.runtime._runner.condition.verify_position()
-        assert (await read, len(scene.started)) == (1, 2)
+        assert (await read, len(scene.started)) == (2, 1)
 
 
 @pytest.mark.parametrize("is_confirmed", [False, True])
@@ -161,28 +127,18 @@ async def test_a_query_that_hangs_ends_with_its_caller(
         with pytest.raises(DeadlineExceeded, match=r"0\.4 s"):
             await scene.read(timeout=0.4)
         await asyncio.sleep(0.2)
-        assert [future.cancelled() for future in scene.started] == [True]
+        assert [future.cancelled() for future in scene.started] == [True] * is_confirmed
 
 
-@pytest.mark.parametrize(("has_threads", "freezes"), [(False, True), (True, False), (True, True)])
 @replicated(Bank)
-async def test_a_slow_query_follows_the_leadership_unless_it_may_have_frozen_its_member(
-    members: Members, has_threads: bool, freezes: bool
-) -> None:
-    """Such a query would freeze each leader in turn."""
+async def test_a_client_gets_its_result_only_after_apply(members: Members) -> None:
     async with distant_followers(members) as scene:
-        scene.leader.machine.lacks_isolation = has_threads
-        members.callers[scene.leader].latency = 20
-        read = scene.read()
-        await members.cluster.until(lambda: bool(scene.started))
-        scene.cut_off_leader()
-        if freezes:
-            scene.leader.pause()
-            await asyncio.sleep(0.7)
-            scene.leader.resume()
-        if has_threads and freezes:
-            with pytest.raises(ProposalDropped, match="The query can be the cause"):
-                await read
-        else:
-            assert await read == 1
-        assert [future.cancelled() for future in scene.started] == [True]
+        await scene.client.call(Bank.deposit, "a")  # it registers the session
+        scene.leader.stall(disk=False)
+        call = asyncio.create_task(scene.client.call(Bank.deposit, "a"))
+        await asyncio.wait([call], timeout=10 * DELAY)
+        metrics = scene.leader.raft.metrics()
+        assert metrics.committed > metrics.applied
+        assert not call.done()
+        scene.leader.unstall()
+        assert await call == 3
