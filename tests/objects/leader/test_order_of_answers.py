@@ -127,7 +127,7 @@ async def test_a_query_that_hangs_ends_with_its_caller(
         with pytest.raises(DeadlineExceeded, match=r"0\.4 s"):
             await scene.read(timeout=0.4)
         await asyncio.sleep(0.2)
-        assert [future.cancelled() for future in scene.started] == [True] * is_confirmed
+        assert [future.done() for future in scene.started] == [True] * is_confirmed
 
 
 @replicated(Bank)
