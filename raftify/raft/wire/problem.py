@@ -44,7 +44,7 @@ class ProblemKind(StrEnum):
     #: The wall clock of a member differs from the clocks of the other members.
     CLOCK = "clock"
 
-    # The state machines of replicated objects and of the coordination service report these kinds.
+    # The state machine of replicated objects reports these kinds.
     #: The member's `State` class cannot run commands on the stored data. Without a `Problem.name`,
     #: it conflicts with the stored shape, and the member is not ready. With the name "waiting", the
     #: upgrade needs disk space or a majority with one release. With "refused step", a step of the
@@ -67,7 +67,6 @@ class ProblemKind(StrEnum):
     #: Jobs need a command or an effect that the member's release lacks.
     CODE_OF_JOBS = "code of jobs"
     DEAD_LETTERS = "dead letters"
-    DATA_QUOTA = "data quota"
 
     # The status of a cluster derives these kinds from the reports of all members.
     NO_LEADER = "no leader"
@@ -112,7 +111,6 @@ KINDS_OF_STATE_MACHINES: Final = frozenset(
         ProblemKind.LATE_JOBS,
         ProblemKind.CODE_OF_JOBS,
         ProblemKind.DEAD_LETTERS,
-        ProblemKind.DATA_QUOTA,
     }
 )
 

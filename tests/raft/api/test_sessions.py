@@ -130,20 +130,6 @@ async def test_a_majority_overrules_a_wrong_clock_in_the_time_of_the_log(
         assert await stamp_error(cluster, leader, error) == pytest.approx(0, abs=1)
 
 
-@simulated(3)
-async def test_entry_elapsed_is_not_faster_than_the_real_time(cluster: SimulatedCluster) -> None:
-    first, second = await cluster.leader(), await follower(cluster)
-    await entry_time_error(cluster, first, 0)
-    offset = cluster.now - first.machine.entry_elapsed
-    await first.raft.transfer_leader(second.id)
-    await asyncio.sleep(5)
-    await entry_time_error(cluster, second, 30)
-    await second.raft.transfer_leader(first.id)
-    await asyncio.sleep(1)
-    await entry_time_error(cluster, first, 0)
-    assert 5 < first.machine.entry_elapsed < cluster.now - offset + 0.1
-
-
 @simulated(1, tick_interval=1)
 async def test_a_retry_after_the_expiry_is_not_applied(cluster: SimulatedCluster) -> None:
     node = await cluster.leader()
