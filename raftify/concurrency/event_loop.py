@@ -13,7 +13,7 @@ of a node must keep running in such a test.
 `new_event_loop` returns a loop of uvloop if that is installed, and otherwise a `RealTimeLoop`.
 `tune_interpreter` makes the garbage collector run less often, and threads release the GIL sooner.
 This affects the whole process, so importing raftify does not call it. `raftify-cli` does, and so do
-the child processes that run commands. The call also sets `owns_process`.
+the child processes that run commands.
 """
 
 from __future__ import annotations
@@ -24,7 +24,6 @@ import sys
 import time
 from collections.abc import Callable
 from functools import partial
-from threading import Event
 from types import BuiltinFunctionType
 from typing import Final
 
@@ -45,10 +44,6 @@ boot_clock: Final[Callable[[], float]] = (
     if hasattr(time, "clock_gettime")
     else partial(time.monotonic)
 )
-
-#: Is set by `tune_interpreter`. Only then may a node run the garbage collector, which stops all
-#: threads of the program and runs its finalizers.
-owns_process: Final = Event()
 
 
 class RealTimeLoop(asyncio.SelectorEventLoop):
@@ -98,11 +93,7 @@ def tune_interpreter() -> None:
     freed later. A computing thread releases the GIL sooner (`sys.setswitchinterval`), so it delays
     writes less. Importing raftify changes neither. docs/guides/programs/tuning.md says which
     programs gain from it.
-
-    The call also permits a node to free memory after many large messages, with `gc.collect` and
-    glibc's `malloc_trim`. Without the call, a node leaves the memory of the process to the program.
     """
-    owns_process.set()
     if threshold := gc.get_threshold()[0]:  # 0 turns the collector off
         gc.set_threshold(max(threshold, _GC_THRESHOLD))
     sys.setswitchinterval(min(sys.getswitchinterval(), _SWITCH_INTERVAL))

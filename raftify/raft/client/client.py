@@ -90,8 +90,8 @@ from raftify.raft.wire.report import Metrics, NodeReport, metrics_fields
 
 T = TypeVar("T")
 
-#: Each stream keeps one call waiting, and a node accepts 400 such calls on a connection. Half of
-#: them stay free for the other calls of the client.
+#: Each stream keeps one call waiting, and a connection may have only 500 calls. The rest stays free
+#: for the other calls of the client.
 MAX_STREAMS_PER_MEMBER: Final = 200
 
 

@@ -186,15 +186,9 @@ class Config:
             loop for about 3 ms per MiB. See docs/reference/operations/limits.md.
         max_connections: maximum number of open connections, including those of peers. 0: derived
             from the limit of open files of the process.
-        max_client_calls: maximum number of concurrent calls and streams of one name in a
-            certificate. Each process has a share, and all callers of a role together have fewer
-            than twice as many. Further calls fail with Overloaded. Calls of members are not
-            limited, so that clients cannot stop the replication. The streams and waiting locks of
-            the etcd API count separately, and can be 12 times as many.
-        max_client_bytes: maximum size of the requests and responses of clients that this node holds
-            in memory. A value below four times `max_grpc_message_bytes` is raised to that. One
-            process can use half of it at most, and its calls wait while it uses a quarter. See
-            docs/reference/operations/limits.md.
+        max_client_calls: maximum number of concurrent calls of one role and kind. Further calls
+            fail with Overloaded. Calls of members are not limited, so that clients cannot stop the
+            replication. See docs/reference/operations/limits.md.
         spread_reads: if True, a client sends its linearizable reads to a random member instead of
             the leader. If that member is slow or fails, the leader answers.
 
@@ -252,8 +246,7 @@ class Config:
     max_send_queue_bytes: int = 64 * MIB
     max_grpc_message_bytes: int = 8 * MIB
     max_connections: int = 0
-    max_client_calls: int = 1_000
-    max_client_bytes: int = 128 * MIB
+    max_client_calls: int = 2_000
     spread_reads: bool = False
 
     def __setattr__(self, name: str, value: object) -> None:

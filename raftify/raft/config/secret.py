@@ -147,7 +147,7 @@ class SecretTls(TlsConfig):
     Attributes:
         secrets: the program issues its certificate with the first secret, and accepts certificates
             from all of them.
-        hosts: host names and IP addresses for the certificate of a node. Clients of etcd need them.
+        hosts: host names and IP addresses for the certificate of a node. Generated stubs need them.
     """
 
     secrets: tuple[Secret, ...] = field(repr=False)

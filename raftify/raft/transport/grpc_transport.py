@@ -8,7 +8,7 @@ such as forwarded proposals.
 For incoming calls there is one server on the client port, and optionally a second one on the peer
 port. Each has a separate limit for connections. So with a peer port, clients that fill the client
 port cannot lock out the members. `incoming/server.py` has the handlers. Both servers share one
-`ClientBudget`, which limits the calls and the bytes of clients.
+`CallLimits`, which limits the calls and the bytes of clients.
 
 `start` checks the TLS settings, and begins the daily check for expiring certificates. Before a
 server binds its port, `resolve_own_address` tests the address, because gRPC does not report why
@@ -56,7 +56,7 @@ from raftify.raft.transport.connection.channel import PEER_PORT_CONNECTIONS, cre
 from raftify.raft.transport.connection.tls import CertificateExpiryMonitor, server_credentials
 from raftify.raft.transport.connection.trust import revocations_of
 from raftify.raft.transport.incoming.admission import DecodeErrorInterceptor
-from raftify.raft.transport.incoming.budget.accounts import ClientBudget
+from raftify.raft.transport.incoming.limits import CallLimits
 from raftify.raft.transport.incoming.server import RaftServicer
 from raftify.raft.transport.incoming.services import GrpcRouter
 from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
@@ -105,7 +105,7 @@ class GrpcTransport(Transport):
             self._listeners.append(
                 _Listener(peer_listen_address, limited, logger, is_peer_port=True)
             )
-        self._budget = ClientBudget(config, self._logger)
+        self._limits = CallLimits(config)
         self._service: PeerService | None = None
         self._streams: dict[int, PeerStream] = {}
         self._snapshots: SnapshotSender | None = None
@@ -139,7 +139,7 @@ class GrpcTransport(Transport):
         _check_certificate(self._config, self._logger)
         self._service = service
         for listener in self._listeners:
-            await listener.start(service, self._budget, self._on_contact)
+            await listener.start(service, self._limits, self._on_contact)
         if self._expiry is not None:
             self._expiry.start()
         self._snapshots = SnapshotSender(
@@ -233,7 +233,6 @@ class GrpcTransport(Transport):
             await settle(*self._retiring)
         remaining = deadline.remaining()
         await asyncio.gather(*(listener.stop(grace=remaining) for listener in self._listeners))
-        self._budget.close()
 
     def _retire(self, stream: PeerStream) -> None:
         """Close `stream` in the background, after it has sent its queue or timed out."""
@@ -263,13 +262,13 @@ class _Listener:
         self.port = 0
 
     async def start(
-        self, service: PeerService, budget: ClientBudget, on_contact: Callable[[int], None]
+        self, service: PeerService, limits: CallLimits, on_contact: Callable[[int], None]
     ) -> None:
         addresses = await self._wait_for_own_address()
         # Check the resolved addresses, because even `localhost` can refer to a public address.
         check_protected(self._config, addresses)
         self.servicer = RaftServicer(
-            service, budget, self._logger, on_contact, is_peer_port=self._is_peer_port
+            service, limits, self._logger, on_contact, is_peer_port=self._is_peer_port
         )
         interceptor = DecodeErrorInterceptor(self.servicer.admission)
         server = create_server(self._config, [interceptor], is_peer_port=self._is_peer_port)
@@ -279,7 +278,6 @@ class _Listener:
             self._bind(server, addresses)
         except RuntimeError as error:
             raise _in_use(self._listen_address) from error
-        budget.watcher.ports.add(self.port)
         before = asyncio.all_tasks()
         # `stop` must also stop a server whose start was cancelled.
         self._server = server

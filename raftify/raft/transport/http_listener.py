@@ -29,8 +29,8 @@ _MAX_CONNECTIONS: Final = 128
 _IDLE_SECONDS: Final = 10.0
 
 
-def server_options(*, idle_seconds: float) -> dict[str, Any]:
-    """Return arguments for aiohttp's `Server` or `AppRunner`."""
+def _server_options() -> dict[str, Any]:
+    """Return arguments for aiohttp's `AppRunner`."""
     # aiohttp logs a traceback for each invalid request, so any client could fill the log. This
     # logger is silent, unless the program has set its level.
     logger = logging.getLogger("raftify.http")
@@ -39,13 +39,13 @@ def server_options(*, idle_seconds: float) -> dict[str, Any]:
         "handler_cancellation": True,
         "logger": logger,
         "access_log": None,
-        "keepalive_timeout": idle_seconds,
+        "keepalive_timeout": _IDLE_SECONDS,
         "auto_decompress": False,
     }
 
 
 @asynccontextmanager
-async def listen(server: web.Server, address: Address) -> AsyncIterator[None]:
+async def _listen(server: web.Server, address: Address) -> AsyncIterator[None]:
     """Serve inside the block. Raises ConfigError or AddressInUse."""
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_close, server)
@@ -66,15 +66,14 @@ async def listen(server: web.Server, address: Address) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def serve_app(app: web.Application, address: Address) -> AsyncIterator[None]:
-    """Serve `app` without TLS inside the block. Raises as `listen` does."""
+    """Serve `app` without TLS inside the block. Raises ConfigError or AddressInUse."""
     # Without `lingering_time=0`, aiohttp reads and discards the body of a request that the handler
     # has not read. A body of many small chunks then blocks the event loop.
-    runner = web.AppRunner(app, lingering_time=0, **server_options(idle_seconds=_IDLE_SECONDS))
+    runner = web.AppRunner(app, lingering_time=0, **_server_options())
     await runner.setup()
     assert runner.server is not None
     try:
-        # Idle connections must not make a liveness probe fail, which would restart the node.
-        async with listen(runner.server, address):
+        async with _listen(runner.server, address):
             yield
     finally:
         await runner.cleanup()

@@ -1,10 +1,10 @@
-"""Further gRPC services on the client port of a node, such as the etcd API.
+"""Further gRPC services on the client port of a node, such as the calls with JSON.
 
 Provisional: a minor release can change this module.
 
 `ServiceCalls.services` returns the `GrpcRouter`, whose `serve` adds methods. They have the TLS
-settings, roles and limits of the node. `decode_protobuf` decodes a message, optionally with a limit
-for its fields.
+settings, roles and limits of the node. `decode_protobuf` decodes a request, with a limit for its
+fields.
 
 This module is the entry point for the upper layers. Most of its names are imported from
 `incoming/services.py`, which explains how a call is served.
@@ -38,16 +38,15 @@ __all__ = [
 ]
 
 
-def decode_protobuf(kind: Any, data: bytes, *, max_fields: int | None = None) -> Any:
+def decode_protobuf(kind: Any, data: bytes, *, max_fields: int) -> Any:
     """Return the message of the generated class `kind` in `data`.
 
     Args:
-        max_fields: the limit for the fields at all depths. Set it for requests, because a small
-            message with many fields needs much memory.
+        max_fields: the limit for the fields at all depths. A small message with many fields needs
+            much memory.
 
     Raises:
         MalformedMessage: `data` is invalid, or has more fields.
     """
-    if max_fields is not None:
-        check_all_fields(data, max_fields, kind.DESCRIPTOR)
+    check_all_fields(data, max_fields, kind.DESCRIPTOR)
     return decode_with(kind.FromString, data, kind.__name__)

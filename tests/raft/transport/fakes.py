@@ -439,7 +439,7 @@ class Machines:
 
 async def until(condition: Callable[[], object]) -> None:
     async with asyncio.timeout(PATIENCE):
-        while not condition():  # noqa: ASYNC110 - the budget has no event
+        while not condition():  # noqa: ASYNC110 - the counters have no event
             await asyncio.sleep(0.005)
 
 

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import weakref
 from collections.abc import AsyncIterator, Callable, Generator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from functools import partial
 from unittest.mock import AsyncMock, Mock
 
@@ -17,7 +18,6 @@ from raftify import Config
 from raftify.concurrency.tasks import settle
 from raftify.errors import (
     CertificateRejected,
-    ConfigError,
     OutcomeUnknown,
     PermissionDenied,
     RaftifyError,
@@ -28,7 +28,6 @@ from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
 from raftify.raft.transport.incoming.workarounds import with_workarounds
-from raftify.raft.transport.outgoing.service_stream import run_stream
 from raftify.testing.simulation.cluster import virtual_time
 
 
@@ -114,20 +113,6 @@ async def test_a_read_is_cancelled_in_the_iteration_of_its_message(arrives_first
     assert reading.cancelled()
 
 
-@virtual_time
-async def test_a_method_cannot_read_after_a_cancelled_read() -> None:
-    """The request can have left gRPC already, and wait for a time slice of its caller."""
-
-    async def read_request(_read: object) -> None:
-        await asyncio.sleep(2)
-
-    call = GrpcCall(Mock(), Mock(read_request=read_request))
-    with pytest.raises(TimeoutError):
-        await asyncio.wait_for(call.read(), 1)
-    with pytest.raises(ConfigError, match="a request may be lost"):
-        await call.read()
-
-
 @pytest.mark.real
 @pytest.mark.parametrize("closes", [False, True])
 async def test_a_cancelled_call_ends_on_the_server_and_takes_its_result_from_grpc(
@@ -144,7 +129,9 @@ async def test_a_cancelled_call_ends_on_the_server_and_takes_its_result_from_grp
 
     async with _serving(grpc.unary_unary_rpc_method_handler(handler)) as address:
         dialer = Dialer(address, Config())
-        channel = await dialer.channel(timeout=10)
+        await dialer.stub(timeout=10)
+        channel = dialer._channel
+        assert channel is not None
         method: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary("/a/B")
         before = asyncio.all_tasks()
         call = method(b"")
@@ -188,24 +175,24 @@ async def test_a_second_cancellation_of_a_stream_leaves_no_task() -> None:
 
 @pytest.mark.real
 async def test_a_cancelled_stream_does_not_cancel_its_read() -> None:
-    readers: asyncio.Queue[asyncio.Task[object] | None] = asyncio.Queue()
+    has_read = asyncio.Event()
 
     async def handler(_requests: object, context: RpcContext) -> None:
         await context.write(b"first")
         await asyncio.Event().wait()
 
-    def on_response(_response: bytes) -> None:
-        readers.put_nowait(asyncio.current_task())
+    async def read() -> None:
+        async for _ in call:
+            has_read.set()
 
-    cluster = Mock(cluster_id="", membership=Mock(cluster_uid=""))
-    async with _serving(grpc.stream_stream_rpc_method_handler(handler)) as address:
-        stream = asyncio.create_task(
-            run_stream(address, Config(), "/a/B", asyncio.Queue(), on_response, cluster=cluster)
-        )
-        reader = await readers.get()
-        await settle(stream)
-    assert stream.cancelled()
-    assert reader is not None
+    async with (
+        _serving(grpc.stream_stream_rpc_method_handler(handler)) as address,
+        open_channel(address, Config()) as channel,
+    ):
+        call: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream("/a/B")()
+        reader = asyncio.create_task(read())
+        await has_read.wait()
+        await end_stream(call, reader)
     assert reader.done()
     assert reader.cancelling() == 0
 
@@ -224,33 +211,49 @@ async def _serving(method: grpc.RpcMethodHandler[bytes, bytes]) -> AsyncIterator
 
 
 @pytest.mark.parametrize("refusal", [PermissionDenied, CertificateRejected])
-@pytest.mark.parametrize("has_returned", [False, True])
 @pytest.mark.parametrize("writes", [False, True])
 @virtual_time
 async def test_a_revocation_does_not_reject_a_write_that_has_begun(
-    writes: bool, has_returned: bool, refusal: type[RaftifyError]
+    writes: bool, refusal: type[RaftifyError]
 ) -> None:
-    """The gateway still converts a large response inside `admit` after the method has returned."""
     rechecker = CallRechecker(Mock(side_effect=refusal("revoked")))
-    context = Mock(auth_context=dict, invocation_metadata=tuple)
+    context = Mock(auth_context=dict, invocation_metadata=tuple, read=AsyncMock(return_value=b""))
 
     @contextmanager
-    def admit(*_: object) -> Iterator[Mock]:
+    def admit(*_: object) -> Iterator[None]:
         with rechecker.until_refused(context, None):
-            yield Mock(read_request=AsyncMock(return_value=b"request"))
+            yield
 
     async def serve(call: GrpcCall, _request: bytes) -> None:
         if writes:
             router.check_writer(call)
-        if not has_returned:
-            await asyncio.Event().wait()
+        await asyncio.Event().wait()
 
     async def answer() -> None:
-        with router.admit(context, "/a/Txn"):
-            await router.call("/a/Txn", context)
-            await asyncio.Event().wait()
+        with router._admitted(context, "/a/B"):
+            await router._call("/a/B", context)
 
-    methods = {"/a/Txn": GrpcMethod(serve)}
+    methods = {"/a/B": GrpcMethod(serve)}
     router = GrpcRouter(Mock(), admit, Config(), logging.getLogger("test"), methods)
     with pytest.raises(OutcomeUnknown if writes else refusal, match="revoked"):
         await answer()
+
+
+async def test_a_stream_that_waits_to_send_its_status_keeps_no_message() -> None:
+    references = list[weakref.ref[asyncio.Event]]()
+
+    async def fail(_call: object, _request: bytes) -> None:
+        message = asyncio.Event()
+        references.append(weakref.ref(message))
+        raise PermissionDenied("no role")
+
+    async def abort(*_status: object) -> None:
+        assert references[0]() is None
+
+    methods = {"/a/B": GrpcMethod(fail, writes_stream=True)}
+    router = GrpcRouter(
+        AsyncMock(), lambda *_: nullcontext(), Config(), logging.getLogger(), methods
+    )
+    context = Mock(abort=AsyncMock(side_effect=abort), read=AsyncMock(return_value=b""))
+    await router._serve_grpc("/a/B", None, context, is_stream=True)
+    context.abort.assert_awaited_once()

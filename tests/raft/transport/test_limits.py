@@ -127,12 +127,12 @@ class TestCallsOfClients:
 
     @pytest.fixture
     async def one(self, machines: Machines) -> Running:
-        return await machines.start(1, config=Config(max_client_calls=3))
+        return await machines.start(1, config=Config(max_client_calls=6))
 
     async def test_a_call_above_the_limit_is_rejected(self, one: Running) -> None:
         async with AsyncExitStack() as stack:
             calls = await self.open_calls(stack, one, 3)
-            for count in (2, 1):  # further connections get half of the remaining calls
+            for count in (2, 1):
                 await self.open_calls(stack, one, count)
             remote = connect(one.address, Config())
             with pytest.raises(Overloaded, match="max_client_calls"):

@@ -294,10 +294,9 @@ class TestLimits:
     async def test_the_node_stops_reading_if_results_are_not_read(
         self, one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
     ) -> None:
-        monkeypatch.setattr(propose_server, "MAX_PENDING", 10)
+        monkeypatch.setattr(propose_server.ProposeSession, "WINDOW", 10)
         held, changed = hold(one)
         futures = []
-        # One batch per proposal, because the limit is checked between batches.
         for index in range(30):
             futures.append(remote.propose(b"x" * 1_100_000, timeout=60))
             await wait_for_held(held, changed, min(index + 1, 10))

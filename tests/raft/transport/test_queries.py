@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from unittest.mock import Mock
 
 import pytest
 
 from raftify.errors import (
     DeadlineExceeded,
-    Overloaded,
     PeerUnreachable,
     ProposalTooLarge,
     QueryFailed,
@@ -17,9 +17,8 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
-from raftify.raft.transport.connection import channel
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
-from tests.raft.transport.fakes import PATIENCE, Machines, Running
+from tests.raft.transport.fakes import PATIENCE, Running
 
 pytestmark = pytest.mark.real
 
@@ -68,10 +67,14 @@ async def remote(one: Running) -> AsyncIterator[GrpcRemoteNode]:
 
 
 @pytest.mark.usefixtures("queries")
-async def test_many_queries_need_one_call(one: Running, remote: GrpcRemoteNode) -> None:
+async def test_many_queries_need_one_call(
+    one: Running, remote: GrpcRemoteNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admit = Mock(wraps=one.transport._limits.admit)
+    monkeypatch.setattr(one.transport._limits, "admit", admit)
     wanted = [b"%d" % number for number in range(1000)]
     assert await asyncio.gather(*(remote.query(q, timeout=PATIENCE) for q in wanted)) == wanted
-    assert one.transport._budget.queue._taken == 1
+    assert admit.call_count == 1
 
 
 async def test_a_query_that_fails_fails_alone(queries: Queries, remote: GrpcRemoteNode) -> None:
@@ -88,7 +91,7 @@ async def test_a_query_that_fails_fails_alone(queries: Queries, remote: GrpcRemo
 
 
 async def test_the_end_of_the_stream_cancels_its_queries(
-    one: Running, queries: Queries, remote: GrpcRemoteNode
+    queries: Queries, remote: GrpcRemoteNode
 ) -> None:
     pending = remote.query(b"wait", timeout=PATIENCE)
     await queries.until_waiting(1)
@@ -96,19 +99,6 @@ async def test_the_end_of_the_stream_cancels_its_queries(
     with pytest.raises(PeerUnreachable):  # not OutcomeUnknown: a read can be repeated
         await pending
     await queries.until_waiting(0)
-    assert (one.transport._budget.held, one.transport._budget._reserved) == (0, 0)
-
-
-async def test_a_relay_forwards_32_queries_at_a_time(
-    queries: Queries, remote: GrpcRemoteNode
-) -> None:
-    for _ in range(20):  # the node now expects small responses
-        await remote.query(b"", timeout=PATIENCE)
-    pending = asyncio.gather(*(remote.query(b"wait", timeout=PATIENCE) for _ in range(40)))
-    assert await remote.query(b"local", timeout=PATIENCE, local=True) == b"local"
-    assert queries.waiting == 32
-    queries.finish.set()
-    assert len(await pending) == 40
 
 
 async def test_the_stream_passes_on_only_reads(one: Running, remote: GrpcRemoteNode) -> None:
@@ -116,26 +106,3 @@ async def test_the_stream_passes_on_only_reads(one: Running, remote: GrpcRemoteN
     await remote.query(b"a", timeout=PATIENCE, local=True)
     await remote._queries.propose(b"b", PATIENCE, {"is_request": True})
     assert one.node.calls == [("query", b"a", False, True), ("query", b"b", False)]
-
-
-async def test_one_caller_cannot_take_all_places_for_reads(
-    machines: Machines, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    one = await machines.start(1, config=Config(max_pending_requests=8))
-    monkeypatch.setattr(one.node, "query", queries := Queries())
-    greedy, other = connect(one.address, Config()), connect(one.address, Config())
-    try:
-        for _ in range(20):  # the node now expects small responses
-            await greedy.query(b"", timeout=PATIENCE)
-        pending = asyncio.gather(*(greedy.query(b"wait", timeout=PATIENCE) for _ in range(4)))
-        await queries.until_waiting(4)
-        with pytest.raises(Overloaded, match="4 queries of this caller"):
-            await greedy.query(b"", timeout=PATIENCE)
-        monkeypatch.setattr(channel, "_PROCESS_PREFIX", "other")  # `other` connects only now
-        assert await other.query(b"a", timeout=PATIENCE) == b"a"
-        queries.finish.set()
-        await pending
-        assert await greedy.query(b"a", timeout=PATIENCE) == b"a"
-    finally:
-        await greedy.close()
-        await other.close()

@@ -411,8 +411,7 @@ class ServiceHost:
         """Create a stream. At the limit, close the stream that has been idle the longest."""
         if self._service is None or self._service.stream is None:
             raise self._no_handler("stream")
-        # The transport gives each caller a share of this number of reads. It counts an idle stream
-        # only briefly, so idle streams must make way for those of other callers.
+        # An idle stream may have lost its client, so it must make way for a new one.
         limit = self._config.max_client_calls
         if len(self._reading) >= limit:
             raise Overloaded(

@@ -217,7 +217,7 @@ def issue_to_holder(tls: SecretTls) -> tuple[bytes, bytes, bytes]:
     signer, authorities = _authorities(tls.secrets)
     names: list[x509.GeneralName] = [*map(x509.DNSName, (HOLDER_NAME, tls.server_name_override))]
     for host in tls.hosts:
-        with suppress(ConfigError):  # only clients of etcd need the host
+        with suppress(ConfigError):  # only generated stubs need the host
             names.append(_host_name(host.strip("[]").removesuffix(".")))
     serial = x509.random_serial_number()
     return authorities, *signer.issue(HOLDER_NAME, names, serial, _ALWAYS, is_server=True)

@@ -24,10 +24,8 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import os
-import secrets
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from types import SimpleNamespace
 from typing import Final, Protocol
@@ -80,8 +78,6 @@ _IDLE_MS: Final = 120_000
 #: The smallest limit for the new calls that wait inside gRPC until the node takes them. It is the
 #: number from which gRPC begins to cancel such calls by default.
 _MIN_NEW_CALLS: Final = 1_000
-#: gRPC buffers this much of each call before the node reads it. It is the default of HTTP/2.
-STREAM_WINDOW_BYTES: Final = 64 * 1024
 #: The limit for the metadata of one call.
 _METADATA_BYTES: Final = 16 * 1024
 #: The file descriptors that clients cannot use. The node needs them for the log, snapshots,
@@ -94,13 +90,6 @@ _MIN_CONNECTIONS: Final = 64
 #: gRPC aborts the process if the limit of connections is INT_MAX.
 _NO_LIMIT: Final = (1 << 31) - 2
 
-#: Precedes the id of the calling process, at the end of the header "user-agent". gRPC sends this
-#: header with each call of a channel. A node gives each process a share of its limits.
-_PROCESS_MARK: Final = "raftify-process/"
-#: The first part of that id. The second part is the pid, because a fork copies this part.
-_PROCESS_PREFIX: Final = secrets.token_hex(8)
-#: A longer id is cut, because the caller chooses it, and the node stores it.
-_MAX_PROCESS_LENGTH: Final = 32
 
 _Options = tuple[tuple[str, int | str], ...]
 
@@ -193,16 +182,7 @@ def channel_options(config: Config) -> _Options:
         ("grpc.use_local_subchannel_pool", 1),
         ("grpc.enable_retries", 0),
         ("grpc.enable_http_proxy", 0),
-        ("grpc.secondary_user_agent", f"{_PROCESS_MARK}{_PROCESS_PREFIX}-{os.getpid()}"),
     )
-
-
-def process_of(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
-    """Return the id of the calling process from the metadata of a call; "" if it has none."""
-    for key, value in metadata or ():
-        if key == "user-agent" and isinstance(value, str):
-            return value.partition(_PROCESS_MARK)[2][:_MAX_PROCESS_LENGTH]
-    return ""
 
 
 @contextmanager
@@ -393,12 +373,6 @@ class Dialer:
                 f"no connection to {self._address} within {timeout:.3g} s and no error: {reasons}"
             )
         return attempt.result()
-
-    async def channel(self, *, timeout: float) -> grpc.aio.Channel:
-        """Return the connected channel, for the methods of other gRPC services."""
-        await self.stub(timeout=timeout)
-        assert self._channel is not None
-        return self._channel
 
     async def close(self) -> None:
         self._closed = True

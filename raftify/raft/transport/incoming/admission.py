@@ -5,20 +5,17 @@ runs. A caller without rights could occupy memory, or send its request slowly fo
 `DecodeErrorInterceptor` serves each unary RPC of raft_service.proto as a stream with one request.
 For example, a call of Query passes these steps:
 
-1. The node checks the caller's role, and counts the call in the budget, which limits the calls and
-   the bytes of each caller (`budget/accounts.py`).
-2. A query that may be forwarded waits while its caller has too many such queries. Then the call
-   reserves bytes, as each RPC with `Rpc.has_payload` does. Other RPCs, and the calls of members,
-   skip this step.
+1. The node checks the caller's role, and counts the call (`limits.py`).
+2. A call with `Rpc.has_payload` waits for a turn of its connection.
 3. The request must arrive within 30 s. `decode_request` checks its size and the number of its
    fields, and only then decodes it. A request without payload may have 256 KiB.
-4. The handler runs, and the response counts for the budget until gRPC has sent it.
+4. The handler runs.
 
 An error in a step ends the call with a typed error. The streams of proposals, queries and Raft
 messages get raw bytes from the interceptor, and decode them in their handlers. The methods of a
 `GrpcRouter` pass the interceptor unchanged, because the router checks their calls.
 
-Streams of peers do not use the budget. `PeerStreamLimiter` limits their number instead. A member
+Streams of peers do not use `CallLimits`. `PeerStreamLimiter` limits their number instead. A member
 may have four streams of messages and one of snapshots. A further stream replaces its oldest one, so
 a dead connection cannot lock the member out. Callers outside the membership share one limit for
 each kind, and at that limit a new stream is refused.
@@ -41,10 +38,8 @@ import grpc
 
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
-from raftify.raft.transport.incoming.budget.accounts import ClientCall
 from raftify.raft.transport.incoming.workarounds import with_workarounds
-from raftify.raft.transport.protocol.handshake import wants_forwarding
-from raftify.raft.transport.protocol.rpcs import QUERY, RPCS
+from raftify.raft.transport.protocol.rpcs import RPCS
 from raftify.raft.wire import codec
 from raftify.raft.wire.framing import check_fields
 
@@ -126,8 +121,8 @@ _MAX_PROPOSALS: Final = 65_536
 _MESSAGE_FIELD: Final = 1
 
 _Handler: TypeAlias = "grpc.RpcMethodHandler[_Q, _A]"
-#: Checks the caller of the RPC with this name, and counts the call while it runs.
-Admit: TypeAlias = Callable[[str, RpcContext], ClientCall]
+#: Checks the caller of the RPC with this name, counts the call, and waits for its turn.
+Admit: TypeAlias = Callable[[str, RpcContext], Awaitable[None]]
 
 
 class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
@@ -158,18 +153,11 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
                 with_workarounds(handler.stream_unary), parse, handler.response_serializer
             )
         serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
-        encode, rpc = cast("Callable[[_A], bytes]", handler.response_serializer), RPCS[name]
+        encode = cast("Callable[[_A], bytes]", handler.response_serializer)
 
         async def respond(context: RpcContext) -> bytes:
-            call = self._admit(name, context)
-            if rpc is QUERY and wants_forwarding(context.invocation_metadata()):
-                await call.wait_to_relay()
-            if rpc.has_payload:
-                await call.reserve()
-            request = parse(await read_single(partial(call.read_request, context.read)))
-            response = encode(await serve(request, context))
-            call.hold_response(len(response), has_effect=rpc.is_mutation)
-            return response
+            await self._admit(name, context)
+            return encode(await serve(parse(await read_single(context.read)), context))
 
         async def read_and_serve(_requests: object, context: RpcContext) -> bytes:
             try:

@@ -10,9 +10,9 @@ streams and all calls of a `GrpcRouter` inside `until_refused`, but not the unar
 raft_service.proto. The check fails for a revoked certificate, and for a blocked machine that is not
 in this node's membership. For a call of a router, it also fails if the caller may no longer read.
 
-For example, a client has 5,000 watches, and its certificate is revoked. The next check of one of
-these watches fails. The rechecker cancels the tasks of all 5,000, in steps of 50 for each iteration
-of the event loop. In each task, `until_refused` replaces the cancellation with the check's error.
+For example, 500 streams have one certificate, and that certificate is revoked. The next check of
+one of them fails. The rechecker cancels the tasks of all 500, in steps of 50 for each iteration of
+the event loop. In each task, `until_refused` replaces the cancellation with the check's error.
 
 Invariants:
 

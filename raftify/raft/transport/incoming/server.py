@@ -7,9 +7,9 @@ open. This module connects the checks with the three kinds of calls:
   counts the stream, and confirms with initial metadata. Then batches go to `PeerService.receive`,
   and snapshots to `SnapshotReceiver`. Large batches are decoded on a thread.
 - Streams of clients and of forwarding members (ProposeStream, QueryStream). The caller needs the
-  roles of Propose or Query, and the stream counts for the budget of clients (`budget/`). A
-  `ProposeSession` or a `QuerySession` serves it. If the caller is a node or has a member
-  certificate, its role is checked again for each batch.
+  roles of Propose or Query, and the stream counts for `CallLimits`. A `ProposeSession` or a
+  `QuerySession` serves it. If the caller is a node or has a member certificate, its role is checked
+  again for each batch.
 - Unary calls. `protocol/rpcs.py` has their handlers and roles. The method `admission` checks the
   caller before the request is read, and `_serve_unary` checks it again afterwards.
 
@@ -51,13 +51,13 @@ from raftify.concurrency.tasks import Deadline, settle
 from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
-from raftify.raft.transport.connection.channel import max_reassembled_bytes, process_of
+from raftify.raft.transport.connection.channel import max_reassembled_bytes
 from raftify.raft.transport.connection.pacing import Receipts
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.connection.trust import identify
 from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
-from raftify.raft.transport.incoming.budget.accounts import CallKind, ClientBudget, ClientCall
 from raftify.raft.transport.incoming.health_service import health_methods
+from raftify.raft.transport.incoming.limits import CallKind, CallLimits
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.incoming.query_server import QuerySession
 from raftify.raft.transport.incoming.recheck import CallRechecker
@@ -107,7 +107,7 @@ class RaftServicer(RaftServiceServicer):
     def __init__(
         self,
         service: PeerService,
-        budget: ClientBudget,
+        limits: CallLimits,
         logger: logging.Logger,
         on_contact: Callable[[int], None],
         *,
@@ -115,8 +115,8 @@ class RaftServicer(RaftServiceServicer):
     ) -> None:
         self._is_peer_port = is_peer_port
         self._service = service
-        self._budget = budget
-        self._config = config = budget.config
+        self._limits = limits
+        self._config = config = limits.config
         self._logger = logger
         self._on_contact = on_contact
         for rpc in RPCS.values():
@@ -142,27 +142,31 @@ class RaftServicer(RaftServiceServicer):
             config, logger, health_methods(service),
         )  # fmt: skip
 
-    def admission(self, name: str, context: RpcContext) -> ClientCall:
-        """Check the caller of the RPC `name`, and count the call while it runs.
+    async def admission(self, name: str, context: RpcContext) -> None:
+        """Check the caller of the RPC `name`, count the call, and wait for its turn.
 
         Raises:
             Overloaded: too many calls are running.
             PeerRejected, PermissionDenied: see `authorize`.
         """
         caller = self._authorize(rpc := RPCS[name], context)
-        return self._count(caller, context, "stream" if rpc is READ_STREAM else "call")
+        if not rpc.has_payload:
+            self._limits.admit(caller, "stream" if rpc is READ_STREAM else "call")
+        elif not caller.node_id:
+            self._limits.admit(caller, "payload")
+            await self.take_turn(context)
 
-    def _count(self, caller: VerifiedCaller, context: CallContext, kind: CallKind) -> ClientCall:
-        """Count a call for the process of `caller`; see `ClientBudget.admit`."""
-        process = process_of(context.invocation_metadata())
-        return self._budget.admit(caller, context.peer(), kind, process)
+    async def take_turn(self, context: CallContext) -> None:
+        """See `CallLimits.take_turn`."""
+        await self._limits.take_turn(context.peer())
 
     @contextmanager
-    def _admit_reader(self, context: CallContext, kind: CallKind) -> Iterator[ClientCall]:
+    def _admit_reader(self, context: CallContext, kind: CallKind) -> Iterator[None]:
         """Check and count a call of `services`. End it when its caller may no longer read."""
         caller = self._authorize(QUERY, context)
         with self._until_revoked(context, QUERY):
-            yield self._count(caller, context, kind)
+            self._limits.admit(caller, kind)
+            yield
 
     def check_writer(self, context: CallContext) -> VerifiedCaller:
         """Return the caller. Raise PermissionDenied unless it may propose."""
@@ -330,7 +334,7 @@ class RaftServicer(RaftServiceServicer):
     async def _serve_stream(self, rpc: Rpc[Any, Any], context: RpcContext) -> None:
         """Serve ProposeStream if `rpc` is PROPOSE, or QueryStream if it is QUERY."""
         writes, latencies = rpc.is_mutation, self._service.latencies
-        create = ProposeSession if writes else partial(QuerySession, logger=self._logger)
+        create = ProposeSession if writes else QuerySession
         kind: CallKind = "call" if writes else "queries"
 
         async def write_to_node(results: bytes) -> None:
@@ -347,7 +351,7 @@ class RaftServicer(RaftServiceServicer):
 
         async def serve() -> None:
             caller = self._authorize(rpc, context)
-            call = self._count(caller, context, kind)
+            self._limits.admit(caller, kind)
             with self._until_revoked(context):
                 await self.send_accepted(context)
                 limit = negotiated_message_bytes(
@@ -355,11 +359,11 @@ class RaftServicer(RaftServiceServicer):
                 )
                 session = create(
                     self._service.api,
-                    self._config,
+                    self._limits,
                     write_to_node if writes and caller.node_id else context.write,
                     limit,
                     caller,
-                    call=call,
+                    logger=self._logger,
                     calls=latencies.write if writes else latencies.read,
                     leader=self._leader_for(caller, context),
                 )

@@ -1,16 +1,15 @@
-"""GrpcRouter: further gRPC methods on a node's client port, such as the etcd API.
+"""GrpcRouter: further gRPC methods on a node's client port, such as the calls with JSON.
 
 A gRPC server cannot get new methods after its start, but a program adds its gRPC services to a node
 that already runs. These methods also need the roles and limits of the node's own RPCs. So the
 server has a `GrpcRouter` from the start, which looks up each call in a table. `serve` adds methods
-to it, and removes them. An HTTP gateway runs the same methods through `admit` and `call`. A second
-router, with a fixed table, serves the health checks.
+to it, and removes them. A second router, with a fixed table, serves the health checks.
 
-For example, a client calls "/etcdserverpb.KV/Put". `admit` checks that the caller may read, and
-counts the call in the budget. The budget limits the calls and the bytes of each caller
-(`budget/accounts.py`). Put is a *short* method: it is unary, and does not wait for other clients.
-So `call` first reserves bytes. Then it reads the request, and runs the `GrpcMethod`. The method
-calls `check_writer`, writes, and returns the encoded response.
+For example, a client calls "/raftify.StateService/Call". The router checks that the caller may
+read, and counts the call (`limits.py`). Call is a *short* method: it is unary, and does not wait
+for other clients. So it first waits for a turn of its connection. Then the router reads the
+request, and runs the `GrpcMethod`. The method calls `check_writer`, writes, and returns the encoded
+response.
 
 `serve` is a context manager. When its `async with` statement ends, the router refuses new calls of
 its methods, gives their running short calls `Config.request_timeout` to finish, and then cancels
@@ -24,8 +23,8 @@ Invariants:
   running call ends about a second after its caller has lost that right (`recheck.py`).
 - The router does not know which methods write. Each method must call `check_writer` itself, and
   only that makes its call a write.
-- If the response of a write has no room in the budget, or if the caller loses its rights during a
-  unary write, the caller gets OutcomeUnknown, because the write may have taken effect.
+- If the caller loses its rights during a unary write, it gets OutcomeUnknown, because the write may
+  have taken effect.
 - An unexpected exception of a method is logged, and the caller gets only the status INTERNAL.
 """
 
@@ -47,7 +46,7 @@ from raftify.raft.config import Config
 from raftify.raft.service import Caller
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.admission import read_single
-from raftify.raft.transport.incoming.budget.accounts import CallKind, ClientCall
+from raftify.raft.transport.incoming.limits import CallKind
 from raftify.raft.transport.incoming.workarounds import with_workarounds
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.raft.transport.protocol.rpcs import with_margin
@@ -78,7 +77,7 @@ class StatusError(Exception):
 
 
 class CallContext(Protocol):
-    """The part of gRPC's context that a call needs. An HTTP gateway implements it, too."""
+    """The part of gRPC's context that a call needs."""
 
     def auth_context(self) -> Mapping[str, Iterable[bytes]]: ...
     def invocation_metadata(self) -> Any: ...
@@ -93,18 +92,13 @@ class CallContext(Protocol):
 
 
 class GrpcCall:
-    """The context that a method receives. Its messages count for `Config.max_client_bytes`.
+    """The context that a method receives."""
 
-    `read` and `write` raise Overloaded for a large message while the caller has used up its share.
-    A stream avoids this if it awaits `wait_for_room` before it builds a large response.
-    """
-
-    def __init__(
-        self, context: CallContext, call: ClientCall, time_remaining: _TimeRemaining | None = None
-    ) -> None:
+    def __init__(self, context: CallContext, time_remaining: _TimeRemaining) -> None:
         self._context = context
         self._time_remaining = time_remaining
-        self._call = call
+        self.read = context.read
+        self.write = context.write
         self.auth_context = context.auth_context
         self.invocation_metadata = context.invocation_metadata
         self.peer = context.peer
@@ -120,18 +114,12 @@ class GrpcCall:
         They end shortly before its deadline, so that it gets the error of the method.
         """
         # gRPC subtracts `time.time()` from the deadline, and a test can replace that function.
-        if self._time_remaining is None or is_wall_clock_replaced():
+        if is_wall_clock_replaced():
             return default
         remaining = self._time_remaining()
         if remaining is None:
             return default
         return min(max(with_margin(remaining), 0.001), MAX_SECONDS)
-
-    async def write(self, message: bytes, /) -> None:
-        """Send a response of a stream. Wait while the caller does not read."""
-        self._call.hold_response(len(message), has_effect=self.is_write)
-        await self._context.write(message)
-        self._call.sent()  # not after a cancellation, because gRPC still has the message
 
 
 class GrpcMethod(NamedTuple):
@@ -141,9 +129,9 @@ class GrpcMethod(NamedTuple):
         serve: takes the call and the encoded request. It returns the encoded response, or None if
             it has written a stream.
         writes_stream: `serve` sends its responses with `GrpcCall.write`.
-        is_short: the method is unary and does not wait for other clients. Its calls start only when
-            there is room for their messages. The calls of other methods can be idle for any time,
-            so they have separate limits.
+        is_short: the method is unary and does not wait for other clients. Its calls wait for a
+            turn of their connection. The calls of other methods can be idle for any time, so they
+            have separate places.
     """
 
     serve: Callable[[GrpcCall, bytes], Awaitable[bytes | None]]
@@ -163,6 +151,7 @@ class _Servicer(Protocol):
     """The part of `RaftServicer` that a router needs."""
 
     def check_writer(self, context: CallContext) -> VerifiedCaller: ...
+    async def take_turn(self, context: CallContext) -> None: ...
     async def send_accepted(self, context: RpcContext) -> None: ...
 
 
@@ -177,7 +166,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
     def __init__(
         self,
         servicer: _Servicer,
-        admit: Callable[[CallContext, CallKind], AbstractContextManager[ClientCall]],
+        admit: Callable[[CallContext, CallKind], AbstractContextManager[None]],
         config: Config,
         logger: logging.Logger,
         methods: Mapping[str, GrpcMethod] | None = None,
@@ -188,16 +177,14 @@ class GrpcRouter(grpc.GenericRpcHandler):
         self._logger = logger
         self._methods: Mapping[str, GrpcMethod] = methods or {}
         self._fixed_paths = frozenset(self._methods)
-        #: The running calls, by their task.
-        self._calls: dict[asyncio.Task[object], ClientCall] = {}
+        #: The paths of the running calls, by their task.
+        self._calls: dict[asyncio.Task[object], str] = {}
         #: The running unary calls whose method was started, by their task.
         self._unary_calls: dict[asyncio.Task[object], GrpcCall] = {}
-        #: The key in `_methods` of each running call. It is "" for a call without a method.
-        self._keys: dict[asyncio.Task[object], str] = {}
         #: The running calls whose method was removed. `_idle` is set when the last one has ended.
         self._ending: set[asyncio.Task[object]] = set()
         self._idle = asyncio.Event()
-        #: The keys of the methods for whose short calls `serve` waits at its end.
+        #: The paths of the methods for whose short calls `serve` waits at its end.
         self._draining: set[str] = set()
 
     def check_writer(self, call: GrpcCall) -> Caller:
@@ -216,43 +203,42 @@ class GrpcRouter(grpc.GenericRpcHandler):
         at the same time, and the end of one has no effect on the methods of the others.
 
         Args:
-            methods: by "/package.Service/Method", or by "/package.Service" for its other methods.
+            methods: by "/package.Service/Method".
 
         Raises:
-            ConfigError: the node has one of the methods or a gateway already, or `gateway` needs a
-                protection.
+            ConfigError: the node has one of the methods already.
         """
-        keys = {*methods}
-        if taken := keys.intersection(self._methods):
+        paths = {*methods}
+        if taken := paths.intersection(self._methods):
             raise ConfigError(f"this node serves {min(taken)} already: add it only once")
         self._methods = {**self._methods, **methods}
         try:
             yield
         finally:
             try:
-                self._draining |= keys
+                self._draining |= paths
                 if short := [
-                    task for task in self._calls_of(keys) if not self._calls[task].is_long
+                    task for task in self._calls_of(paths) if self._is_short(self._calls[task])
                 ]:
                     await asyncio.wait(short, timeout=self.config.request_timeout)
             finally:
-                self._draining -= keys
-                await self._remove(keys)
+                self._draining -= paths
+                await self._remove(paths)
 
     async def close(self) -> None:
         """End all calls with UNAVAILABLE."""
         await self._remove({*self._methods})
 
-    def _calls_of(self, keys: set[str]) -> list[asyncio.Task[object]]:
+    def _calls_of(self, paths: set[str]) -> list[asyncio.Task[object]]:
         """Return the calls of these methods. A call without a method ends with the last method."""
-        if keys.issuperset(self._methods):
+        if paths.issuperset(self._methods):
             return [*self._calls]
-        return [task for task, key in self._keys.items() if key in keys]
+        return [task for task, path in self._calls.items() if path in paths]
 
-    async def _remove(self, keys: set[str]) -> None:
+    async def _remove(self, paths: set[str]) -> None:
         """Remove these methods, and end their calls with UNAVAILABLE."""
-        self._ending.update(self._calls_of(keys))
-        self._methods = {key: each for key, each in self._methods.items() if key not in keys}
+        self._ending.update(self._calls_of(paths))
+        self._methods = {path: each for path, each in self._methods.items() if path not in paths}
         while self._ending:
             self._idle.clear()
             for number, task in enumerate([*self._ending], 1):
@@ -264,11 +250,8 @@ class GrpcRouter(grpc.GenericRpcHandler):
                 await asyncio.wait_for(self._idle.wait(), _CLEANUP_TIME)
 
     @contextmanager
-    def admit(self, context: CallContext, path: str = "") -> Iterator[None]:
-        """Check the caller, and count the call of the current task. Run `call` inside the block.
-
-        Args:
-            path: the path that `call` will get. Without a path, the call counts as short.
+    def _admitted(self, context: CallContext, path: str) -> Iterator[None]:
+        """Check the caller, and count the call of the current task during the block.
 
         Raises:
             RaftifyError: the call is refused or interrupted, or the block has raised this error.
@@ -276,14 +259,12 @@ class GrpcRouter(grpc.GenericRpcHandler):
         """
         task = asyncio.current_task()
         assert task is not None
-        key = self._key_of(path)
-        method = self._methods.get(key)
-        kind: CallKind = "call" if method is None or method.is_short else "long"
+        kind: CallKind = "payload" if self._is_short(path) else "stream"
         is_interrupted_write = False
         try:
-            with self._admit(context, kind) as self._calls[task]:
-                self._keys[task] = key
-                if key in self._draining or self._draining.issuperset(self._methods):
+            with self._admit(context, kind):
+                self._calls[task] = path
+                if path in self._draining or self._draining.issuperset(self._methods):
                     raise _not_started()  # noqa: TRY301
                 try:
                     yield
@@ -302,7 +283,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
                 # caller. The status of a refusal would promise that the call had no effect.
                 raise OutcomeUnknown(f"the write may take effect, but {error}") from None
             raise
-        except (grpc.aio.InternalError, ConnectionError) as error:
+        except grpc.aio.InternalError as error:
             raise asyncio.CancelledError from error  # the caller has disconnected
         except Exception:
             self._logger.exception("answering a call failed")
@@ -310,49 +291,36 @@ class GrpcRouter(grpc.GenericRpcHandler):
             raise StatusError(StatusCode.INTERNAL, message) from None
         finally:
             self._calls.pop(task, None)
-            self._keys.pop(task, None)
             self._unary_calls.pop(task, None)
             self._ending.discard(task)
             if not self._ending:
                 self._idle.set()
 
-    async def call(
-        self, path: str, context: CallContext, time_remaining: _TimeRemaining | None = None
-    ) -> bytes | None:
-        """Run a method inside `admit`. Return its response, or None after a stream."""
-        method = self._find(path)
+    async def _call(self, path: str, context: RpcContext) -> bytes | None:
+        """Run a method inside `_admitted`. Return its response, or None after a stream."""
+        method = self._methods.get(path)
         task = asyncio.current_task()
         assert task is not None
         if task in self._ending:  # `_remove` has not cancelled this call yet
             raise _not_started()
         if method is None:
             raise StatusError(StatusCode.UNIMPLEMENTED, f"raftify does not support {path!r:.200}")
-        self._keys[task] = self._key_of(path)  # `admit` may not have had the path
-        counted = self._calls[task]
         if method.is_short:
-            await counted.reserve()
-        call = GrpcCall(context, counted, time_remaining)
-        request = await read_single(partial(counted.read_request, context.read))
+            await self._servicer.take_turn(context)
+        call = GrpcCall(context, context.time_remaining)
+        request = await read_single(context.read)
         if not method.writes_stream:
             self._unary_calls[task] = call
-        response = await method.serve(call, request)
-        if response is not None:
-            counted.hold_response(len(response), has_effect=call.is_write)
-        return response
+        return await method.serve(call, request)
 
-    def _find(self, path: str) -> GrpcMethod | None:
-        return self._methods.get(self._key_of(path))
-
-    def _key_of(self, path: str) -> str:
-        """Return the key in `_methods` for `path`, or ""."""
-        if path in self._methods:
-            return path
-        service = path.rpartition("/")[0]
-        return service if service in self._methods else ""
+    def _is_short(self, path: str) -> bool:
+        """Return True for a short method, and for an unknown one, whose call fails at once."""
+        method = self._methods.get(path)
+        return method is None or method.is_short
 
     def service(self, details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
         """Return the handler for a new call, or None to leave it to others. gRPC calls this."""
-        method = self._find(details.method)
+        method = self._methods.get(details.method)
         if self._fixed_paths:
             if details.method not in self._fixed_paths:
                 return None
@@ -368,10 +336,10 @@ class GrpcRouter(grpc.GenericRpcHandler):
         self, path: str, _requests: object, context: RpcContext, *, is_stream: bool
     ) -> bytes | None:
         try:
-            with self.admit(context, path):
+            with self._admitted(context, path):
                 if is_stream:
                     await self._servicer.send_accepted(context)
-                response = await self.call(path, context, context.time_remaining)
+                response = await self._call(path, context)
                 if is_stream and response is not None:  # the method was added during the call
                     await context.write(response)
                 return response

@@ -4,5 +4,4 @@
   failures.
 - `snapshot_sender` sends snapshots.
 - `remote_node` makes single calls to a node. It sends proposals and reads with `call_streams`.
-- `service_stream` opens a stream to a further gRPC service of a node, such as the API of etcd.
 """

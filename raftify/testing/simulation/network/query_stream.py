@@ -1,7 +1,7 @@
 """The stream of queries over the simulated network.
 
 Both ends are the real code: `QueryStream` collects the reads of a caller in batches, and
-`QuerySession` answers them within the real accounts of `ClientBudget`. This module replaces only
+`QuerySession` answers them within the real `Window` of a stream. This module replaces only
 the gRPC call between them.
 
 The call behaves like a TCP connection. The messages of each direction arrive once and in order.
@@ -27,9 +27,7 @@ from raftify.concurrency.tasks import settle
 from raftify.errors import NodeStopped, RaftifyError
 from raftify.raft.config import Config
 from raftify.raft.transport.connection.rpc_errors import CallStatus, call_status
-from raftify.raft.transport.incoming.budget.accounts import CallKind, ClientBudget, ClientCall
-from raftify.raft.transport.incoming.budget.slices import TimeSlices
-from raftify.raft.transport.incoming.budget.watcher import MemoryWatcher
+from raftify.raft.transport.incoming.limits import CallLimits
 from raftify.raft.transport.incoming.query_server import QuerySession
 from raftify.raft.transport.interface import PeerService, VerifiedCaller
 from raftify.raft.transport.protocol.authorization import authorize
@@ -168,8 +166,6 @@ class _Connection:
         self._serving: asyncio.Task[None] | None = None
         self._is_abandoned = False
         self._close_callback = network.add_close_callback(port, self._on_port_closed)
-        #: The name of this connection. Without TLS, the budget has an account for each name.
-        self.name = f"{source.name}:{self._close_callback}"
         self._to_node.send("open QueryStream", b"", self._serve)
 
     def send_batch(self, batch: pb.ProposeBatch) -> None:
@@ -263,7 +259,7 @@ class QueryServer:
         self._service = service
         self._config = config
         self._logger = logger
-        self._budget = _RepeatableBudget(config, logger)
+        self._limits = CallLimits(config)
         # Not sets: their order depends on memory addresses, so runs would not be reproducible.
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._sessions: dict[QuerySession, None] = {}
@@ -288,7 +284,6 @@ class QueryServer:
             # The sessions need a few callbacks, but no virtual time.
             await asyncio.wait(self._tasks, timeout=0)
         await settle(*self._tasks)
-        self._budget.close()
 
     async def _serve(self, connection: _Connection) -> None:
         try:
@@ -299,7 +294,7 @@ class QueryServer:
     async def _run_session(self, connection: _Connection) -> None:
         service, metadata = self._service, connection.metadata
         caller = authorize(service, QUERY, metadata, VerifiedCaller())
-        call = self._budget.admit(caller, connection.name, "queries")
+        self._limits.admit(caller, "queries")
         own_limit = self._config.max_grpc_message_bytes
         own_id = service.handshake().from_id
         connection.send_accepted(((ACCEPTED_KEY, str(own_id)), (LIMIT_KEY, str(own_limit))))
@@ -313,11 +308,10 @@ class QueryServer:
 
         session = QuerySession(
             service.api,
-            self._config,
+            self._limits,
             connection.send_results,
             negotiated_message_bytes(metadata, own_limit),
             caller,
-            call=call,
             calls=service.latencies.read,
             leader=service.leader if wants_forwarding(metadata) else None,
             logger=self._logger,
@@ -327,32 +321,3 @@ class QueryServer:
             await session.serve(read)
         finally:
             del self._sessions[session]
-
-
-class _RepeatableBudget(ClientBudget):
-    """The real accounts, without the two parts that measure the real process.
-
-    Time slices depend on the speed of the machine, and the watcher on its memory and sockets. With
-    them, equal seeds would not give equal runs.
-    """
-
-    def __init__(self, config: Config, logger: logging.Logger) -> None:
-        super().__init__(config, logger)
-        self.watcher = _IdleWatcher(config, self.limit, logger)
-
-    def admit(
-        self, caller: VerifiedCaller, peer: str, kind: CallKind = "call", process: str = ""
-    ) -> ClientCall:
-        call = super().admit(caller, peer, kind, process)
-        call.account.group.slices = _EndlessSlice(self.queue)
-        return call
-
-
-class _IdleWatcher(MemoryWatcher):
-    def check(self, now: float) -> None:
-        """Do nothing."""
-
-
-class _EndlessSlice(TimeSlices):
-    async def wait(self) -> None:
-        """Return at once."""

@@ -11,7 +11,7 @@ import pytest
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.connection.pacing import Pacer, Receipts
-from raftify.raft.transport.incoming.budget.accounts import ClientCall
+from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.outgoing.call_streams import ProposalStream
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.testing.simulation.cluster import virtual_time
@@ -143,12 +143,15 @@ async def test_a_slow_node_gets_large_batches_of_proposals(
 ) -> None:
     reads = 0
 
-    async def wait_for_slice(_: ClientCall) -> None:
+    start = ProposeSession._start
+
+    async def slow_start(session: ProposeSession, items: list[pb.ProposeItem]) -> None:
+        await start(session, items)
         nonlocal reads
         reads += 1
         await asyncio.sleep(READ_SECONDS)
 
-    monkeypatch.setattr(ClientCall, "wait_for_slice", wait_for_slice)
+    monkeypatch.setattr(ProposeSession, "_start", slow_start)
     remote = connect(one.address, Config())
     try:
         results = [remote.propose(b"a", timeout=PATIENCE) async for _ in numbers()]

@@ -6,7 +6,6 @@ import asyncio
 import os
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -20,26 +19,21 @@ from raftify import (
     State,
     TlsConfig,
     command,
-    connect,
     create_client,
-    serve,
 )
 from raftify.cli.main import EXIT_OK, main
 from raftify.core.types import Message, MessageType
 from raftify.errors import (
     CertificateRejected,
-    ConfigError,
     DeadlineExceeded,
     PeerUnreachable,
     PermissionDenied,
 )
 from raftify.raft.config.secret import HOLDER_NAME, generate_secret
-from raftify.raft.peers import Address
 from raftify.raft.transport.connection.authority import issue_from_secret
-from raftify.raft.transport.services import serve_gateway
 from tests.support.local_cluster import LocalCluster, make_config
 from tests.support.machines import Tally
-from tests.support.ports import free_address, free_port
+from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = pytest.mark.real
@@ -110,16 +104,6 @@ def contents_of(directory: Path) -> list[bytes]:
         with path.open("rb") as file:
             contents.append(file.read(1 << 20))
     return contents
-
-
-async def test_the_coordination_service_takes_the_secret(tmp_path: Path) -> None:
-    options = single(tmp_path)
-    async with serve(secret=OLD, **options), connect(options["cluster"], secret=OLD) as cluster:
-        async with cluster.lock("report") as lease:
-            assert lease.token
-        with pytest.raises(CertificateRejected):
-            async with connect(options["cluster"]) as other, other.lock("report"):
-                pass
 
 
 @pytest.mark.parametrize(
@@ -237,26 +221,6 @@ async def test_an_administrator_with_a_certificate_learns_that_a_block_excludes_
         remove = ["member", "remove", leader.address, str(follower.id), "--block"]
         assert await asyncio.to_thread(main, [*remove, f"--certs={directory}"]) == EXIT_OK
     assert "only a new secret excludes" in caplog.text
-
-
-async def test_an_open_gateway_makes_a_node_on_loopback_insecure(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    gateway = f"0.0.0.0:{free_port()}"
-    options = single(tmp_path, gateway=gateway, insecure=True)
-    async with serve(**options), create_client(options["cluster"]) as client:
-        assert (await client.inspect()).security == "insecure"
-    assert f"anyone who reaches {gateway}" in caplog.text
-
-
-async def test_a_gateway_needs_protection_if_localhost_is_a_public_address(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    resolve = AsyncMock(return_value=["192.0.2.1:2379"])
-    monkeypatch.setattr("raftify.raft.transport.http_listener.resolve_own_address", resolve)
-    with pytest.raises(ConfigError, match=r"anyone who reaches 192\.0\.2\.1:2379"):
-        async with serve_gateway(AsyncMock(), Address("localhost:2379"), Config()):
-            pass
 
 
 @pytest.mark.parametrize("name", ["member.raftify", HOLDER_NAME, "alice.admin.raftify"])

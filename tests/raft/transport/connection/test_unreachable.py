@@ -36,7 +36,9 @@ async def test_an_earlier_failure_of_the_channel_does_not_fail_the_next_attempt(
 
     async with dialing(address := free_address()) as dialer:
         server = await listen()
-        channel = await dialer.channel(timeout=10)
+        await dialer.stub(timeout=10)
+        channel = dialer._channel
+        assert channel is not None
         await server.stop(None)
         failed = grpc.ChannelConnectivity.TRANSIENT_FAILURE
         while (state := channel.get_state(try_to_connect=True)) is not failed:
