@@ -22,12 +22,12 @@ from raftify.errors import (
     PermissionDenied,
     RaftifyError,
 )
-from raftify.raft.transport.connection.cancellation import UnaryCalls, end_stream, receive
 from raftify.raft.transport.connection.channel import Dialer, create_server, open_channel
 from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
-from raftify.raft.transport.incoming.workarounds import with_workarounds
+from raftify.raft.transport.workarounds.cancellation import UnaryCalls, end_stream, receive
+from raftify.raft.transport.workarounds.handlers import with_workarounds
 from raftify.testing.simulation.cluster import virtual_time
 
 

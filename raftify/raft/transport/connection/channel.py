@@ -38,7 +38,6 @@ from raftify.concurrency.greenlets import NativeThread, uses_gevent
 from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
-from raftify.raft.transport.connection.cancellation import UnaryCalls
 from raftify.raft.transport.connection.forks import (
     check_process,
     record_closed,
@@ -52,7 +51,8 @@ from raftify.raft.transport.connection.rpc_errors import (
 )
 from raftify.raft.transport.connection.tls import channel_credentials, files_of, version_of
 from raftify.raft.transport.connection.trust import revocations_of, uses_tls, verify_server
-from raftify.raft.transport.connection.wakeups import reading_all_wakeups
+from raftify.raft.transport.workarounds.cancellation import UnaryCalls
+from raftify.raft.transport.workarounds.wakeups import reading_all_wakeups
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.raft_service_pb2_grpc import (
     RaftServiceServicer,

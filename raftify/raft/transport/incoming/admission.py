@@ -38,8 +38,8 @@ import grpc
 
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
-from raftify.raft.transport.incoming.workarounds import with_workarounds
 from raftify.raft.transport.protocol.rpcs import RPCS
+from raftify.raft.transport.workarounds.handlers import with_workarounds
 from raftify.raft.wire import codec
 from raftify.raft.wire.framing import check_fields
 

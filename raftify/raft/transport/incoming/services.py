@@ -47,9 +47,9 @@ from raftify.raft.service import Caller
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.incoming.admission import read_single
 from raftify.raft.transport.incoming.limits import CallKind
-from raftify.raft.transport.incoming.workarounds import with_workarounds
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.raft.transport.protocol.rpcs import with_margin
+from raftify.raft.transport.workarounds.handlers import with_workarounds
 
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0

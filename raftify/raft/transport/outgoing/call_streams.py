@@ -56,7 +56,6 @@ from raftify.errors import (
 from raftify.errors.reasons import ErrorReason
 from raftify.raft.config import Config
 from raftify.raft.service import Caller
-from raftify.raft.transport.connection.cancellation import end_stream
 from raftify.raft.transport.connection.channel import Dialer, max_payload_bytes
 from raftify.raft.transport.connection.pacing import Pacer, Receipts
 from raftify.raft.transport.connection.rpc_errors import (
@@ -73,6 +72,7 @@ from raftify.raft.transport.protocol.handshake import (
     is_accepted,
     negotiated_message_bytes,
 )
+from raftify.raft.transport.workarounds.cancellation import end_stream
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_from_wire
 

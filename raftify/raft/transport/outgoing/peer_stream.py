@@ -50,7 +50,6 @@ from raftify.errors import (
 )
 from raftify.raft.config import Config
 from raftify.raft.peers import node_label
-from raftify.raft.transport.connection.cancellation import end_stream
 from raftify.raft.transport.connection.channel import (
     Dialer,
     max_payload_bytes,
@@ -78,6 +77,7 @@ from raftify.raft.transport.protocol.handshake import (
     negotiated_message_bytes,
     peer_metadata,
 )
+from raftify.raft.transport.workarounds.cancellation import end_stream
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import message_size, pack_batch, split
 

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from raftify.raft.transport.connection.wakeups import _read_all
+from raftify.raft.transport.workarounds.wakeups import _read_all
 
 
 @pytest.mark.real

@@ -3,7 +3,7 @@
 - gRPC leaks the request of an aborted call. It keeps the exception where the garbage collector
   cannot reach it. The exception keeps its frames, and they keep the request. So the wrapper removes
   the frames from the exception.
-- gRPC leaks the message of a cancelled read (`connection/cancellation.py`). So a handler gets a
+- gRPC leaks the message of a cancelled read (`workarounds/cancellation.py`). So a handler gets a
   context that replaces gRPC's `read`.
 - gRPC logs a traceback if a caller has left before its response. The import of this module adds a
   filter for that traceback to gRPC's logger.
@@ -21,7 +21,7 @@ from typing import Any, Final
 
 import grpc
 
-from raftify.raft.transport.connection.cancellation import receive
+from raftify.raft.transport.workarounds.cancellation import receive
 
 #: True in the task of a call that a node serves.
 _IS_OWN_CALL: Final = ContextVar("is_own_call", default=False)

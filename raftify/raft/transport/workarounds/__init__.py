@@ -1,0 +1,6 @@
+"""Workarounds for faults of grpcio. No other folder uses a private name of that library.
+
+`private_names.py` lists these names. `cancellation.py` and `handlers.py` prevent leaks, `writes.py`
+keeps the status of a stream, and `server_tasks.py` prevents a crash. `poller.py` and `wakeups.py`
+deal with the thread that delivers gRPC's events.
+"""
