@@ -316,7 +316,7 @@ class MemberService:
 
     async def _answer_relayed(self, query: bytes, caller: Caller, deadline: float) -> bytes:
         """Answer a query that a follower has passed on; see `json_calls.py`."""
-        # Unlike a query, a request reserves no memory of its client for a large response.
+        # The window of requests is larger than that of queries, whose responses can be large.
         if not caller.is_administrator:
             raise PermissionDenied("only a member can pass on a query")
         left = deadline - asyncio.get_running_loop().time()

@@ -32,7 +32,6 @@ Invariants:
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import errno
 import logging
 import random
@@ -63,6 +62,8 @@ from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
 from raftify.raft.transport.outgoing.peer_stream import PeerStream
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.transport.outgoing.snapshot_sender import SnapshotSender
+from raftify.raft.transport.workarounds.private_names import warn_of_missing_names
+from raftify.raft.transport.workarounds.server_tasks import is_server_task, leak_server
 
 #: Seconds in which the server sends the remaining bytes of finished calls.
 _SERVER_GRACE: Final = 0.5
@@ -137,6 +138,7 @@ class GrpcTransport(Transport):
         if self.port or self._stopped:
             raise NodeStopped("a transport can be started only once: create a new one")
         _check_certificate(self._config, self._logger)
+        warn_of_missing_names(self._logger)
         self._service = service
         for listener in self._listeners:
             await listener.start(service, self._limits, self._on_contact)
@@ -256,7 +258,7 @@ class _Listener:
         self._server: grpc.aio.Server | None = None
         #: gRPC uses this object at each TLS handshake, but does not keep a reference to it.
         self._credentials: grpc.ServerCredentials | None = None
-        #: gRPC's internal tasks for this server; see `_leak_server`.
+        #: gRPC's internal tasks for this server; see `leak_server`.
         self._serving: set[asyncio.Task[object]] = set()
         self.servicer: RaftServicer | None = None
         self.port = 0
@@ -283,7 +285,7 @@ class _Listener:
         self._server = server
         await server.start()
         # Other code may have started tasks, too. gRPC's tasks have a known coroutine name.
-        self._serving = {t for t in asyncio.all_tasks() - before if _is_server_task(t)}
+        self._serving = {t for t in asyncio.all_tasks() - before if is_server_task(t)}
 
     async def _wait_for_own_address(self) -> list[str]:
         """Return the result of `resolve_own_address`. Wait while the host name is unknown."""
@@ -316,28 +318,10 @@ class _Listener:
         if self._server is not None:
             server, self._server = self._server, None
             if any(task.cancelled() for task in self._serving):
-                _leak_server(server, self._credentials)
+                leak_server(server, self._credentials)
                 return
             # All calls have ended. Without a grace period gRPC would still log an error.
             await server.stop(_SERVER_GRACE)
-
-
-def _leak_server(*objects: object) -> None:
-    """Leak a server whose internal tasks were cancelled, until the process ends.
-
-    `asyncio.run` cancels all tasks when the program returns or fails. Stopping such a server
-    crashes CPython 3.11: grpc.aio's tasks are Cython coroutines, and throwing an exception into a
-    finished one reads freed memory. Freeing the server makes gRPC log errors about the closed event
-    loop.
-    """
-    for item in objects:
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(item))
-
-
-def _is_server_task(task: asyncio.Task[object]) -> bool:
-    """Return True if `task` belongs to a `grpc.aio` server."""
-    name: str = getattr(task.get_coro(), "__qualname__", "")
-    return name == "AioServer._server_main_loop"
 
 
 def _check_certificate(config: Config, logger: logging.Logger) -> None:

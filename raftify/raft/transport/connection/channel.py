@@ -14,8 +14,8 @@ connects, and checks the revocation list if `TlsConfig.crl` is set.
 Invariants:
 
 - raftify creates each channel and server with `open_channel` or `create_server`. They apply the
-  checks for forks (`forks.py`), and the workarounds for slow event loops (`wakeups.py`) and, for
-  channels, for gevent.
+  checks for forks (`forks.py`), and the `workarounds/` for slow event loops and, for channels, for
+  gevent.
 - A `Dialer` runs at most one attempt to connect at a time. An attempt continues if its callers time
   out or are cancelled.
 - Two channels never share a TCP connection, so heartbeats do not queue behind a snapshot.
@@ -25,16 +25,14 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
-from types import SimpleNamespace
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from typing import Final, Protocol
 
 import grpc
 from grpc.aio import Channel, Server, StreamStreamMultiCallable, StreamUnaryMultiCallable
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
-from raftify.concurrency.greenlets import NativeThread, uses_gevent
 from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
@@ -52,6 +50,7 @@ from raftify.raft.transport.connection.rpc_errors import (
 from raftify.raft.transport.connection.tls import channel_credentials, files_of, version_of
 from raftify.raft.transport.connection.trust import revocations_of, uses_tls, verify_server
 from raftify.raft.transport.workarounds.cancellation import UnaryCalls
+from raftify.raft.transport.workarounds.poller import native_poller
 from raftify.raft.transport.workarounds.wakeups import reading_all_wakeups
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.raft_service_pb2_grpc import (
@@ -185,26 +184,6 @@ def channel_options(config: Config) -> _Options:
     )
 
 
-@contextmanager
-def _native_poller() -> Iterator[None]:
-    """Make gRPC start a real thread in this block, also under gevent. Create channels in it.
-
-    The first channel starts the thread that waits for gRPC's events. With gevent, that thread would
-    be a greenlet that never yields. gRPC has no option for this, and its `init_gevent` covers only
-    the synchronous API.
-    """
-    if not uses_gevent():
-        yield
-        return
-    names = vars(sys.modules["grpc._cython.cygrpc"])
-    threading = names["threading"]
-    names["threading"] = SimpleNamespace(**vars(threading) | {"Thread": NativeThread})
-    try:
-        yield
-    finally:
-        names["threading"] = threading
-
-
 @asynccontextmanager
 async def call_timeout(seconds: float) -> AsyncIterator[float | None]:
     """Provide the argument `timeout` for a gRPC call in the block.
@@ -239,7 +218,7 @@ def open_channel(address: str, config: Config, *, dns_name: str = "") -> grpc.ai
     except ConfigError as error:
         raise PeerUnreachable(f"cannot connect: {error}") from error
     tls, options = config.tls, channel_options(config)
-    with reading_all_wakeups(), small_poller_stack(), _native_poller():
+    with reading_all_wakeups(), small_poller_stack(), native_poller():
         if tls is None:
             channel = grpc.aio.insecure_channel(address, options=options)
         else:

@@ -41,11 +41,10 @@ from grpc.aio import Channel, Server
 from raftify.concurrency.greenlets import native, uses_gevent
 from raftify.concurrency.processes.fork import FORK_HINT
 from raftify.errors import ConfigError
+from raftify.raft.transport.workarounds.poller import has_poller
 
 #: The names of the threads of gRPC's core begin with one of these.
 _CORE_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
-#: The end of the name of the poller. Python names a thread after its function.
-_POLLER_THREAD: Final = "(_poll_wrapper)"
 #: This is less than the stack of other threads, which is usually 8 MiB, and at least 2 MiB.
 _POLLER_STACK_BYTES: Final = 1 << 20
 #: Seconds between the checks for the end of the core's threads, about two in total.
@@ -87,7 +86,7 @@ class _Process:
 
     def before_fork(self) -> None:
         self._end_unused_grpc()
-        self._had_poller = any(t.name.endswith(_POLLER_THREAD) for t in threading.enumerate())
+        self._had_poller = has_poller()
         self._threads_at_fork = _core_threads()
 
     def after_fork_in_child(self) -> None:

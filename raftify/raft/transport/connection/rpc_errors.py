@@ -49,6 +49,7 @@ from raftify.errors.text import short_line
 from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import SecretTls
 from raftify.raft.transport.connection.tls import files_of
+from raftify.raft.transport.workarounds.writes import direct_write_of
 from raftify.raft.wire.codec import decode_error, encode_error
 
 #: The key of the typed error in the trailing metadata.
@@ -126,10 +127,7 @@ class StreamEnded(Exception):
 async def write(call: _Writable[_M, _A], request: _M) -> None:
     """Write `request` to a stream after its initial metadata has arrived.
 
-    `call.write` is not sufficient: if the other end ends the call during a write, grpc.aio replaces
-    its status by INTERNAL. Of 200 streams that were rejected during a write, 195 lost the reason.
-    There is no public alternative, so this function uses a private attribute of the call. If a
-    future version does not have it, `call.write` is used, and reasons may be lost.
+    Unlike `call.write`, it keeps the status of the call; see `workarounds/writes.py`.
 
     Args:
         request: a protobuf message or its encoded bytes.
@@ -139,13 +137,13 @@ async def write(call: _Writable[_M, _A], request: _M) -> None:
     """
     if call.done():
         raise StreamEnded
-    inner = getattr(call, "_cython_call", None)
+    direct_write = direct_write_of(call)
     try:
-        if inner is None:
+        if direct_write is None:
             await call.write(request)
         else:
             data = request if isinstance(request, bytes) else request.SerializeToString()
-            await inner.send_serialized_message(data)
+            await direct_write(data)
     except (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
         await _await_status(call)
         raise StreamEnded from None

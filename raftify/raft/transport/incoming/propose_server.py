@@ -63,7 +63,7 @@ _WAITED_TOO_LONG: Final = (
 
 
 class ProposeSession:
-    """Serves one stream with two tasks: one reads and proposes batches, the other writes results."""
+    """Serves one stream with two tasks: one proposes batches, the other writes results."""
 
     #: The name of the RPC.
     NAME = "ProposeStream"
@@ -165,7 +165,7 @@ class ProposeSession:
     async def _read(self, read: Callable[[], Awaitable[object]]) -> None:
         # `_read_batch` is a separate function so that its variables are freed. Otherwise an idle
         # stream would keep its last batch in memory.
-        while await self._read_batch(read):
+        while await self._read_batch(read):  # noqa: ASYNC110 - it does not poll
             await asyncio.sleep(0)  # many batches must not block the event loop
         self._no_more_requests = True
         self._results_ready.set()

@@ -25,6 +25,7 @@ from typing import Any, Final, Self, TypeVar, cast
 import grpc
 
 from raftify.concurrency.tasks import settle
+from raftify.raft.transport.workarounds.private_names import CANCEL
 
 T = TypeVar("T")
 
@@ -122,7 +123,7 @@ class UnaryCalls:
 def _cancel_in_core(call: grpc.aio.Call) -> None:
     """End `call` without cancelling the task in which gRPC waits for its response."""
     # Only a private method does this. If a later gRPC lacks it, the call ends, but can leak.
-    if cancel := getattr(call, "_cancel", None):
+    if cancel := getattr(call, CANCEL.name, None):
         cancel("cancelled by the caller")
     else:
         call.cancel()

@@ -22,6 +22,7 @@ from typing import Any, Final
 import grpc
 
 from raftify.raft.transport.workarounds.cancellation import receive
+from raftify.raft.transport.workarounds.private_names import BATCH_ERROR, CORE_MODULE
 
 #: True in the task of a call that a node serves.
 _IS_OWN_CALL: Final = ContextVar("is_own_call", default=False)
@@ -34,10 +35,10 @@ def _is_worth_logging(record: logging.LogRecord) -> bool:
     The log records of other gRPC servers in the program remain.
     """
     error = record.exc_info[1] if record.exc_info else None
-    return not (_IS_OWN_CALL.get() and type(error).__name__ == "ExecuteBatchError")
+    return not (_IS_OWN_CALL.get() and type(error).__name__ == BATCH_ERROR.name)
 
 
-logging.getLogger("grpc._cython.cygrpc").addFilter(_is_worth_logging)
+logging.getLogger(CORE_MODULE).addFilter(_is_worth_logging)
 
 
 def with_workarounds(serve: Any) -> Callable[[Any, Any], Awaitable[Any]]:
