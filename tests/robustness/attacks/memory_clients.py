@@ -1,0 +1,104 @@
+"""The class and the faulty program of `test_memory.py`.
+
+Arguments: the name of a fault, and the address of the member that gets all calls. The program
+prints a line when the fault has begun. After a line of input, it prints the number of its results.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+from unittest.mock import patch
+
+import grpc
+
+from raftify import Client, Config, Locks, command, query
+from raftify.errors import RaftifyError
+from raftify.objects.api import state_service_pb2 as pb
+from raftify.raft.transport.connection.channel import open_channel
+from raftify.raft.transport.outgoing.call_streams import ProposalStream
+
+
+class Store(Locks):
+    count: int = 0
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @query
+    def large(self) -> bytes:
+        return os.urandom(16) * (1 << 16)
+
+
+async def client_of(address: str) -> Client[Store]:
+    """Return a client that sends its calls to `address`. A follower acts as its relay."""
+    client = Client(Store, cluster=address)
+    await client.call(Store.add)
+    endpoints = client.raft._endpoints
+    endpoints.leader = endpoints.node(address, relay=True)
+    endpoints.leader_address = address
+    return client
+
+
+class FaultyProgram:
+    """Each public method starts one fault."""
+
+    def __init__(self, address: str) -> None:
+        self.results = 0
+        self._address = address
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def unread(self) -> None:
+        """Eight clients each ask for 300 results of 1 MiB, and read only the first message."""
+
+        async def stop_reading(_stream: object, call: Any, *_: object) -> None:
+            async for message in call:
+                if any(len(each.result) >= 1 << 20 for each in message.results):
+                    self.results += 1
+                    await asyncio.Event().wait()
+
+        clients = [await client_of(self._address) for _ in range(8)]
+        patch.object(ProposalStream, "_read", stop_reading).start()
+        for client in clients:
+            self._repeat(partial(client.read, Store.large), 300)
+
+    async def streams(self) -> None:
+        """Thirty clients each have far more commands in flight than their windows admit."""
+        for client in [await client_of(self._address) for _ in range(30)]:
+            self._repeat(partial(client.call, Store.add), 500)
+
+    async def unary(self) -> None:
+        """Three connections have more unary calls in flight than the node has places."""
+        request = pb.CallRequest(name="add").SerializeToString()
+        for _ in range(3):
+            channel = open_channel(self._address, Config())
+            self._repeat(partial(channel.unary_unary("/raftify.StateService/Call"), request), 1000)
+
+    def _repeat(self, call: Callable[[], Awaitable[object]], tasks: int) -> None:
+        async def repeat() -> None:
+            while True:
+                with suppress(RaftifyError, grpc.aio.AioRpcError):
+                    await call()
+                    self.results += 1
+
+        self._tasks += [asyncio.create_task(repeat()) for _ in range(tasks)]
+
+
+async def main(fault: str, address: str) -> None:
+    faulty = FaultyProgram(address)
+    await getattr(faulty, fault)()
+    print("begun", flush=True)  # noqa: T201 - it is a program
+    await asyncio.to_thread(input)
+    print(faulty.results, flush=True)  # noqa: T201
+    await asyncio.Event().wait()  # the test kills this process
+
+
+if __name__ == "__main__":
+    asyncio.run(main(*sys.argv[1:]))

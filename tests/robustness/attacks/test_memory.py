@@ -1,0 +1,88 @@
+"""A faulty program neither fills the memory of real members, nor stops another client."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from statistics import median
+
+import pytest
+
+from raftify import Client, create_client
+from tests.robustness.attacks import memory_clients
+from tests.robustness.attacks.memory_clients import Store, client_of
+from tests.support.ports import free_address
+from tests.support.programs import needs_proc, program
+
+pytestmark = [pytest.mark.real, pytest.mark.release, pytest.mark.timeout(180), needs_proc]
+
+#: A fault lasts longer than the TTL, so the lock needs renewals during it.
+TTL = 10
+FAULT_SECONDS = 15
+
+
+@pytest.fixture
+async def members(tmp_path: Path) -> AsyncIterator[dict[str, int]]:
+    """The process ids of three members with the default settings, by their address."""
+    addresses = [free_address() for _ in range(3)]
+    pids = {}
+    async with AsyncExitStack() as stack:
+        for number, address in enumerate(addresses):
+            member = program(
+                "-m", "raftify.cli.main", "serve", f"{memory_clients.__name__}:Store",
+                f"--address={address}", f"--cluster={','.join(addresses)}",
+                f"--data-dir={tmp_path / str(number)}", stderr=None,
+                PYTHONHASHSEED="random",  # a new interpreter instead of a fork of the tests
+            )  # fmt: skip
+            pids[address] = (await stack.enter_async_context(member)).pid
+        yield pids
+
+
+def peak_mib(pid: int) -> int:
+    """Return the largest resident size that the process has had, including its mapped files."""
+    status = Path(f"/proc/{pid}/status").read_text()
+    return int(status.partition("VmHWM:")[2].split()[0]) >> 10
+
+
+async def write_under_a_lock(client: Client[Store]) -> list[float]:
+    """Return the seconds of each write. A failed write or a lost lock raises an error."""
+    seconds = []
+    async with client.lock("held", ttl=TTL) as held:
+        end = time.monotonic() + FAULT_SECONDS
+        while (start := time.monotonic()) < end:
+            await held.call(Store.add)
+            seconds.append(time.monotonic() - start)
+            await asyncio.sleep(0.1)  # the rate of an ordinary program
+    return seconds
+
+
+@pytest.mark.parametrize("target", ["leader", "relay"])
+@pytest.mark.parametrize(("fault", "results"), [("unread", 8), ("streams", 2048), ("unary", 500)])
+async def test_a_faulty_program_stops_no_other_client(
+    members: dict[str, int], fault: str, results: int, target: str
+) -> None:
+    async with create_client([*members]) as admin:
+        await admin.read_index(timeout=90)
+        leader = admin._endpoints.leader_address
+    address = leader if target == "leader" else min(members.keys() - {leader})
+    async with (
+        await client_of(address) as client,
+        program("-m", memory_clients.__name__, fault, address, stderr=None) as faulty,
+    ):
+        assert faulty.stdin is not None
+        assert faulty.stdout is not None
+        assert await faulty.stdout.readline() == b"begun\n"
+        seconds = await write_under_a_lock(client)
+        faulty.stdin.write(b"\n")
+        received = int(await faulty.stdout.readline())
+        peaks = {each: peak_mib(pid) for each, pid in members.items()}
+        print(  # noqa: T201 - the figures for the manual
+            f"{fault}: leader {peaks[leader]} MiB, {target} {peaks[address]} MiB, {received} "
+            f"results; writes: median {median(seconds):.2f} s, slowest {max(seconds):.2f} s"
+        )
+        assert client.raft._endpoints.leader_address == address
+    assert received >= results
+    assert max(peaks.values()) < 300
