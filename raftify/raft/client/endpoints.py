@@ -132,6 +132,8 @@ class EndpointTracker:
         #: The connection and the address of a silent leader: it did not answer a question, but no
         #: call to it has failed. It may only be slow.
         self.silent: tuple[RemoteNode, str] | None = None
+        #: The number of calls that have succeeded at the leader of their time.
+        self._successes = 0
         self._config = config
         self._connect = connect
         self._cluster_id = cluster_id
@@ -289,6 +291,8 @@ class EndpointTracker:
 
     def confirm_leader(self, node: RemoteNode) -> None:
         """Record that a call to `node` has succeeded. If it is the silent leader, use it again."""
+        if node is self.leader:
+            self._successes += 1
         if self.leader is None and self.silent is not None and self.silent[0] is node:
             (self.leader, self.leader_address), self.silent = self.silent, None
 
@@ -680,7 +684,11 @@ class EndpointTracker:
                     continue  # the leader was slow before, and a question would delay its calls
                 silence = 0.0
                 self._wait_for_answers(2 * self._config.request_timeout)
+                successes = self._successes
                 done, _ = await asyncio.wait(self._questions(address), timeout=SILENCE)
+                if self.leader is leader and self._successes != successes:
+                    # A flood of unary calls can delay the question, while open streams still work.
+                    continue
                 if not any(question.result() for question in done):
                     if self.leader is leader:  # otherwise a call to it has failed meanwhile
                         self.forget_leader(address)

@@ -98,6 +98,24 @@ async def test_a_slow_leader_is_kept_between_calls() -> None:
 
 
 @virtual_time
+async def test_a_leader_that_answers_calls_but_no_questions_is_kept(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """In a flood of unary calls, only the open streams of a node are fast."""
+    cluster = FakeCluster()
+    async with cluster.client(1) as client:
+        await client.propose(b"first")
+        await asyncio.sleep(1)
+        monkeypatch.setattr(client._endpoints, "ask", lambda *_: asyncio.sleep(60))
+        cluster.nodes[1].delay = 0.4  # the call ends while the question is pending
+        for _ in range(3):
+            start = now()
+            await client.propose(b"x")
+            assert now() - start == pytest.approx(0.4, abs=0.01)
+            await asyncio.sleep(1)
+
+
+@virtual_time
 async def test_a_later_call_to_a_silent_leader_is_watched() -> None:
     cluster = FakeCluster()
     async with cluster.client() as client:

@@ -57,10 +57,9 @@ async def test_without_the_names_each_node_starts_with_one_warning(
         monkeypatch.setattr(each, "name", f"{each.name}_renamed")
     monkeypatch.setattr(poller, "uses_gevent", lambda: True)
     async with LocalCluster(tmp_path) as cluster:
-        await cluster.static(2)
         _, follower = await cluster.leader_and_follower()
         async with create_client(follower.address) as client:
             assert await client.propose(b"entry")
     warnings = [each for each in caplog.records if "_renamed" in each.getMessage()]
-    assert [each.levelname for each in warnings] == ["WARNING"] * 2
+    assert [each.levelname for each in warnings] == ["WARNING"] * 3
     assert all(each.name in warnings[0].getMessage() for each in PRIVATE_NAMES)

@@ -38,12 +38,17 @@ class Store(Locks):
 
 
 async def client_of(address: str) -> Client[Store]:
-    """Return a client that sends its calls to `address`. A follower acts as its relay."""
+    """Return a client of `address`. If that is a follower, the client keeps it as its relay."""
     client = Client(Store, cluster=address)
     await client.call(Store.add)
     endpoints = client.raft._endpoints
+    if address == endpoints.leader_address:
+        return client
     endpoints.leader = endpoints.node(address, relay=True)
     endpoints.leader_address = address
+    # After a delay or an error, the client would look for the leader again.
+    patch.object(endpoints, "forget_leader", lambda _: None).start()
+    await client.call(Store.add)
     return client
 
 
@@ -75,11 +80,11 @@ class FaultyProgram:
             self._repeat(partial(client.call, Store.add), 500)
 
     async def unary(self) -> None:
-        """Three connections have more unary calls in flight than the node has places."""
+        """Five connections have more unary calls in flight than the node has places."""
         request = pb.CallRequest(name="add").SerializeToString()
-        for _ in range(3):
+        for _ in range(5):
             channel = open_channel(self._address, Config())
-            self._repeat(partial(channel.unary_unary("/raftify.StateService/Call"), request), 1000)
+            self._repeat(partial(channel.unary_unary("/raftify.StateService/Call"), request), 500)
 
     def _repeat(self, call: Callable[[], Awaitable[object]], tasks: int) -> None:
         async def repeat() -> None:

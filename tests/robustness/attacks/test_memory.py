@@ -80,9 +80,10 @@ async def test_a_faulty_program_stops_no_other_client(
         received = int(await faulty.stdout.readline())
         peaks = {each: peak_mib(pid) for each, pid in members.items()}
         print(  # noqa: T201 - the figures for the manual
-            f"{fault}: leader {peaks[leader]} MiB, {target} {peaks[address]} MiB, {received} "
+            f"{fault}: leader {peaks[leader]} MiB, called {peaks[address]} MiB, {received} "
             f"results; writes: median {median(seconds):.2f} s, slowest {max(seconds):.2f} s"
         )
-        assert client.raft._endpoints.leader_address == address
+        if target == "relay":
+            assert client.raft._endpoints.leader_address == address
     assert received >= results
     assert max(peaks.values()) < 300

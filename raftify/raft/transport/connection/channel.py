@@ -74,9 +74,8 @@ MESSAGE_HEADROOM_BYTES: Final = 64 * 1024
 _HANDSHAKE_MS: Final = 10_000
 #: The server closes a connection without calls after this time. Clients reconnect at the next call.
 _IDLE_MS: Final = 120_000
-#: The smallest limit for the new calls that wait inside gRPC until the node takes them. It is the
-#: number from which gRPC begins to cancel such calls by default.
-_MIN_NEW_CALLS: Final = 1_000
+#: The smallest limit for the new calls that wait inside gRPC until the node takes them.
+_MIN_NEW_CALLS: Final = 2_000
 #: The limit for the metadata of one call.
 _METADATA_BYTES: Final = 16 * 1024
 #: The file descriptors that clients cannot use. The node needs them for the log, snapshots,
@@ -116,10 +115,10 @@ def _max_new_calls(config: Config) -> int:
 def calls_per_connection(config: Config) -> int:
     """Return the number of concurrent calls on one connection. Further calls wait in the client.
 
-    The number is half of the server's queue for new calls. So a burst of one client waits in that
-    client, and does not overflow the queue, in which case gRPC would cancel calls.
+    The number is a quarter of the server's queue for new calls. So a burst of one client waits in
+    that client, and does not overflow the queue, in which case gRPC would cancel calls.
     """
-    return _max_new_calls(config) // 2
+    return _max_new_calls(config) // 4
 
 
 def server_options(config: Config, *, is_peer_port: bool = False) -> _Options:

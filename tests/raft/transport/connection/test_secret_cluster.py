@@ -148,7 +148,6 @@ async def waits_because(raft: Raft[Tally], reason: str) -> None:
 @pytest.mark.slow
 async def test_a_member_that_returns_with_another_secret_learns_why(tmp_path: Path) -> None:
     async with LocalCluster(tmp_path, secret=OLD) as cluster:
-        await cluster.static(2)
         _, follower = await cluster.leader_and_follower()
         await cluster.stop(follower)
         node = cluster.start(follower.id, follower.address, follower.log_dir, secret=NEW)
@@ -191,7 +190,6 @@ async def test_certificates_from_the_secret_have_only_their_role(tmp_path: Path)
         return create_client(leader.address, config=Config(tls=TlsConfig(directory=directory)))
 
     async with LocalCluster(tmp_path, secret=OLD) as cluster:
-        await cluster.static(2)
         leader, follower = await cluster.leader_and_follower()
         async with client_with("read-only") as client:
             await client.inspect()
@@ -216,7 +214,6 @@ async def test_an_administrator_with_a_certificate_learns_that_a_block_excludes_
 ) -> None:
     directory = issue_from_secret([OLD], tmp_path, "alice", "admin", days=1)
     async with LocalCluster(tmp_path, secret=OLD) as cluster:
-        await cluster.static(2)
         leader, follower = await cluster.leader_and_follower()
         remove = ["member", "remove", leader.address, str(follower.id), "--block"]
         assert await asyncio.to_thread(main, [*remove, f"--certs={directory}"]) == EXIT_OK
