@@ -495,7 +495,7 @@ class StateCaller(Generic[S]):
         target = self._connected()[0]
         sender: Any = getattr(target, "extension", target)  # a client has the method itself
         try:
-            return await sender.request(data, timeout=timeout)
+            return cast("bytes", await sender.request(data, timeout=timeout))
         except LocalApplyPending as error:  # a worker does not read the state of its node
             return cast("bytes", error.result)
 

@@ -235,7 +235,7 @@ class StateMachineSuite:
 
 def apply_all(machine: AbstractStateMachine, entries: Sequence[bytes]) -> list[bytes]:
     """Apply `entries` in order. Return the results."""
-    results = []
+    results: list[bytes] = []
     for entry in entries:
         if not _is_decodable(machine, entry):
             results.append(Rejection.of(RejectEntry("the leader cannot decode the proposal")))
