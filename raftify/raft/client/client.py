@@ -414,9 +414,13 @@ class RaftServiceClient(MembershipChanges):
                     raise PeerUnreachable(f"{address} is behind the leader")
                 node = endpoints.node(address)
                 part = await node.read_stream(part.stream_id, b"", timeout=timeout)
-        except RaftifyError:
+        except RaftifyError as error:
             self._failed_streams.add(address)
-            endpoints.forget_leader(address)
+            if isinstance(error, DeadlineExceeded | PeerUnreachable | Overloaded):
+                # In a flood of unary calls, a search fails in the same way, but writes still work.
+                endpoints.mark_silent(address)
+            else:
+                endpoints.forget_leader(address)
             raise
         finally:
             del self._streams[stream]

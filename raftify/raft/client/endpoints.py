@@ -286,6 +286,13 @@ class EndpointTracker:
         if self.silent is not None and self.silent[1] == address:
             self.silent = None
 
+    def mark_silent(self, address: str) -> None:
+        """If `address` is the leader, use it only for the calls that find no other leader."""
+        leader = self.leader
+        if leader is not None and self.leader_address == address:
+            self.forget_leader(address)
+            self.silent = leader, address
+
     def _uses_relay(self) -> bool:
         return self.leader is not None and self.leader is self._relays.get(self.leader_address)
 
@@ -691,8 +698,7 @@ class EndpointTracker:
                     continue
                 if not any(question.result() for question in done):
                     if self.leader is leader:  # otherwise a call to it has failed meanwhile
-                        self.forget_leader(address)
-                        self.silent = leader, address
+                        self.mark_silent(address)
                     await self._replace(leader, address, calls)
         finally:
             calls.is_watched = False

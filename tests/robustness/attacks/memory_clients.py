@@ -1,7 +1,7 @@
 """The class and the faulty program of `test_memory.py`.
 
 Arguments: the name of a fault, and the address of the member that gets all calls. The program
-prints a line when the fault has begun. After a line of input, it prints the number of its results.
+prints a line when the fault has begun. For each line of input, it prints its number of results.
 """
 
 from __future__ import annotations
@@ -100,9 +100,9 @@ async def main(fault: str, address: str) -> None:
     faulty = FaultyProgram(address)
     await getattr(faulty, fault)()
     print("begun", flush=True)  # noqa: T201 - it is a program
-    await asyncio.to_thread(input)
-    print(faulty.results, flush=True)  # noqa: T201
-    await asyncio.Event().wait()  # the test kills this process
+    while True:
+        await asyncio.to_thread(input)
+        print(faulty.results, flush=True)  # noqa: T201
 
 
 if __name__ == "__main__":

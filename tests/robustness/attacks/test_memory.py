@@ -75,9 +75,12 @@ async def test_a_faulty_program_stops_no_other_client(
         assert faulty.stdin is not None
         assert faulty.stdout is not None
         assert await faulty.stdout.readline() == b"begun\n"
-        seconds = await write_under_a_lock(client)
-        faulty.stdin.write(b"\n")
-        received = int(await faulty.stdout.readline())
+        seconds: list[float] = []
+        received = 0
+        while received < results:  # on a slow machine, the fault needs longer for its full effect
+            seconds += await write_under_a_lock(client)
+            faulty.stdin.write(b"\n")
+            received = int(await faulty.stdout.readline())
         peaks = {each: peak_mib(pid) for each, pid in members.items()}
         print(  # noqa: T201 - the figures for the manual
             f"{fault}: leader {peaks[leader]} MiB, called {peaks[address]} MiB, {received} "
@@ -85,5 +88,4 @@ async def test_a_faulty_program_stops_no_other_client(
         )
         if target == "relay":
             assert client.raft._endpoints.leader_address == address
-    assert received >= results
     assert max(peaks.values()) < 300
