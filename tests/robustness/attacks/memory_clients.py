@@ -84,7 +84,8 @@ class FaultyProgram:
         request = pb.CallRequest(name="add").SerializeToString()
         for _ in range(5):
             channel = open_channel(self._address, Config())
-            self._repeat(partial(channel.unary_unary("/raftify.StateService/Call"), request), 500)
+            call: Any = channel.unary_unary("/raftify.StateService/Call")
+            self._repeat(partial(call, request), 500)
 
     def _repeat(self, call: Callable[[], Awaitable[object]], tasks: int) -> None:
         async def repeat() -> None:
