@@ -31,8 +31,8 @@ _FAILED: Final = Health(*["the node has failed to start"] * 3)
 class NodeMonitor:
     """Reads the state of a node from any thread, also before its start and after its stop.
 
-    `serve_http` and `export_metrics` use it. It is the attribute `monitor` of a `Raft`, a `Node`
-    and a `Cluster`. A class that creates its `Raft` later, as `Node` does, creates its own monitor,
+    `serve_http` and `export_metrics` use it. It is the attribute `monitor` of a `Raft` and of a
+    `Node`. A class that creates its `Raft` later, as `Node` does, creates its own monitor,
     and calls `follow` at each start.
 
     Attributes:

@@ -16,7 +16,6 @@ from typing import Any
 
 from raftify.raft.transport.connection.rpc_errors import status_of
 from raftify.raft.transport.incoming.services import (
-    CallContext,
     GrpcCall,
     GrpcMethod,
     GrpcRouter,
@@ -27,7 +26,6 @@ from raftify.raft.wire.codec import decode_with
 from raftify.raft.wire.framing import check_all_fields
 
 __all__ = [
-    "CallContext",
     "GrpcCall",
     "GrpcMethod",
     "GrpcRouter",

@@ -105,6 +105,15 @@ async def test_items_wait_at_a_full_window(count: int, size: int, window: int) -
 
 
 @virtual_time
+async def test_busy_streams_share_the_bytes() -> None:
+    async with Streams() as streams:
+        for window in (16, 8, 6):
+            stream = streams.open()
+            await stream.send(20, LARGE)
+            assert len(stream.started) == window
+
+
+@virtual_time
 async def test_an_item_that_waits_until_its_deadline_is_not_proposed() -> None:
     async with Streams() as streams:
         stream = streams.open()
@@ -224,9 +233,10 @@ class TestWithGrpc:
         one.node.answer = LARGE
         for _ in range(51):
             await faulty.send_message(faulty.call("Query"), b"")
-        await until(lambda: faulty.ended and len(one.node.calls) >= 32)  # one had no place
+        await until(lambda: len(one.node.calls) >= 16)
         assert await remote.propose(b"a", timeout=PATIENCE) == b"re:a"
-        assert len(one.node.calls) == 32
+        assert len(one.node.calls) == 16
+        assert await RpcClient.query(remote, b"", timeout=PATIENCE) == LARGE  # places are left
         assert await remote.query(b"", timeout=PATIENCE) == LARGE
         await faulty.close()
         await until(lambda: one.transport._limits._running.total() == 2)

@@ -37,6 +37,7 @@ EXCEPTIONS = {
     (RaftServiceClient, "lacks_isolation"): "the fault runs of replicated objects use it",
     (RaftServiceClient, "stream"): "the simulated watches in tests/objects call it",
     (RaftServiceClient, "check_streams"): "the simulated watches in tests/objects call it",
+    (Raft, "state_machine"): "`read` passes the same object to its function",
     (Raft, "storage"): "the checks read the storage through the simulator",
     (Raft, "session"): "tests/raft/api/test_sessions.py calls it",
     (RaftServiceClient, "get_peers"): "it returns the peers of `get_cluster_view`",

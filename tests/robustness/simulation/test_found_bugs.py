@@ -394,7 +394,8 @@ async def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc(
     node.start()
     monkeypatch.setattr(PeerServiceImpl, "check_handshake", refuse)
     await cluster.until(lambda: len(attempts) == 5)
-    assert max(later - earlier for earlier, later in pairwise(attempts)) < 0.3
+    # The random pause is at most 0.5 s after a lost connection, and at least 0.8 s after an error.
+    assert max(later - earlier for earlier, later in pairwise(attempts)) < 0.6
 
 
 @simulated(3)

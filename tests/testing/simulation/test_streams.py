@@ -92,8 +92,8 @@ async def test_a_forgotten_connection_causes_no_error(cluster: SimulatedCluster)
     assert cluster.loop.unhandled_errors == []
 
 
-@simulated(1, machine=Echo, max_pending_requests=8)
-async def test_the_limit_for_the_queries_of_one_caller_applies(cluster: SimulatedCluster) -> None:
+@simulated(1, machine=Echo, max_pending_requests=4)
+async def test_the_limit_for_pending_queries_applies(cluster: SimulatedCluster) -> None:
     remote = connect(cluster, await cluster.leader())
     reads = [query(remote, b"a") for _ in range(5)]
     results = await asyncio.gather(*reads, return_exceptions=True)

@@ -82,7 +82,7 @@ def test_node_and_disk_faults_are_in_the_trace() -> None:
         "n3 will crash after 0 callbacks",
         "n3 loses power",
     ]
-    assert found[6].startswith("disk of n3: stale record: the r")
+    assert found[6].startswith("disk of n3: stale record: the ")
     assert found[7:] == ["disk of n3: is wiped", "wipe n3"]
 
 

@@ -62,6 +62,9 @@ class FailingTally(Tally):
     def encode(self) -> bytes:
         raise OSError("cannot encode")
 
+    async def snapshot(self) -> bytes:
+        return super().encode()
+
 
 @pytest.mark.real
 async def test_error_of_encode_is_shown(tmp_path: Path, cli: CliProcess) -> None:

@@ -4,7 +4,8 @@ A client with credentials can be slow or faulty, and must then not stop the othe
 not defend its resources against a deliberate attack by such a client. There are four rules:
 
 1. Each role has a number of *places* for each kind of call. A call without a place is refused.
-2. A connection has a few *turns* for unary calls with a payload. Its other calls wait unread.
+2. A connection has a few *turns* for unary calls with a payload. Its other calls wait unread, and
+   have no place yet.
 3. A stream has a *window* of items and bytes without a sent result. At a full window the node stops
    reading, and gRPC's flow control slows the caller down. Many busy streams get smaller windows,
    because the items of other callers wait behind theirs.
@@ -14,7 +15,8 @@ not defend its resources against a deliberate attack by such a client. There are
 
 For example, a client sends 5,000 proposals with results of 1 MiB, and does not read. One window of
 them is applied. The node keeps the first results, and replaces the others by errors. The remaining
-proposals wait. A second client has few unsent results, so it loses none.
+proposals wait. A second client has few unsent results, so it loses none, unless one follower
+forwards the proposals of both on its stream.
 
 Members need no place and no turn, and their windows do not shrink. So clients cannot stop the
 replication, or the calls that a follower forwards.
@@ -39,12 +41,13 @@ from raftify.raft.transport.interface import CallerRole, VerifiedCaller
 #: - "probe": a health check.
 CallKind = Literal["payload", "call", "queries", "stream", "probe"]
 
-_TURNS_PER_CONNECTION: Final = 32
+_TURNS_PER_CONNECTION: Final = 16
 #: The items in the window of a member, which forwards the calls of many clients.
 _MEMBER_ITEMS: Final = 4096
 #: The items that the busy streams share equally, and the smallest share.
 _SHARED_ITEMS: Final = 2048
 _MIN_ITEMS: Final = 16
+#: The bytes of the largest window. The busy streams of clients share them, too.
 _WINDOW_BYTES: Final = 16 << 20
 #: The unsent results of all streams, above which large results can be dropped.
 _MAX_UNSENT_BYTES: Final = 64 << 20
@@ -99,9 +102,11 @@ class Window:
     def __init__(self, limits: CallLimits, max_items: int, *, is_member: bool) -> None:
         self._limits = limits
         self._max_items = _MEMBER_ITEMS if is_member else max_items
-        self._min_items = _MEMBER_ITEMS if is_member else _MIN_ITEMS
+        self._is_member = is_member
         #: The number of items that may be in the window now.
         self._size = self._max_items
+        #: No further item enters while the window has this many bytes.
+        self._max_bytes = _WINDOW_BYTES
         #: The items without a sent result, including those that wait for room.
         self.unanswered = 0
         #: Those of them that have entered the window.
@@ -119,7 +124,7 @@ class Window:
 
     def enter(self, request_bytes: int) -> bool:
         """Let one item into the window. Return False if the window is full."""
-        if self._items >= self._size or self._request_bytes + self._unsent_bytes >= _WINDOW_BYTES:
+        if self._items >= self._size or self._request_bytes + self._unsent_bytes >= self._max_bytes:
             return False
         self._items += 1
         self._request_bytes += request_bytes
@@ -157,5 +162,7 @@ class Window:
         self._limits.busy.discard(self)
 
     def _resize(self) -> None:
-        share = _SHARED_ITEMS // len(self._limits.busy)
-        self._size = min(max(share, self._min_items), self._max_items)
+        if not self._is_member:
+            streams = len(self._limits.busy)
+            self._size = min(max(_SHARED_ITEMS // streams, _MIN_ITEMS), self._max_items)
+            self._max_bytes = _WINDOW_BYTES // streams

@@ -143,7 +143,7 @@ class RaftServicer(RaftServiceServicer):
         )  # fmt: skip
 
     async def admission(self, name: str, context: RpcContext) -> None:
-        """Check the caller of the RPC `name`, count the call, and wait for its turn.
+        """Check the caller of the RPC `name`, wait for its turn, and count the call.
 
         Raises:
             Overloaded: too many calls are running.
@@ -153,19 +153,21 @@ class RaftServicer(RaftServiceServicer):
         if not rpc.has_payload:
             self._limits.admit(caller, "stream" if rpc is READ_STREAM else "call")
         elif not caller.node_id:
+            await self._limits.take_turn(context.peer())
             self._limits.admit(caller, "payload")
-            await self.take_turn(context)
 
     async def take_turn(self, context: CallContext) -> None:
-        """See `CallLimits.take_turn`."""
+        """Wait for the turn of a short `GrpcMethod`, and count the call."""
         await self._limits.take_turn(context.peer())
+        self._limits.admit(self._authorize(QUERY, context), "payload")
 
     @contextmanager
     def _admit_reader(self, context: CallContext, kind: CallKind) -> Iterator[None]:
         """Check and count a call of `services`. End it when its caller may no longer read."""
         caller = self._authorize(QUERY, context)
         with self._until_revoked(context, QUERY):
-            self._limits.admit(caller, kind)
+            if kind != "payload":  # see `take_turn`
+                self._limits.admit(caller, kind)
             yield
 
     def check_writer(self, context: CallContext) -> VerifiedCaller:
