@@ -50,7 +50,7 @@ async def test_the_peers_of_a_ticket_change_no_membership(cluster: SimulatedClus
     new = cluster.new_machine()
     ticket = await cluster.ticket(new, leader)
     new.start(ticket.reserved_id)
-    await new.raft.add_peer(leader.id, leader.address)
+    await new.raft.add_peers(ticket.peers)
     await new.raft.join_cluster([ticket])
     membership = await new.raft.add_peers(ticket.peers)
     assert learner.id in membership.conf_state.learners
