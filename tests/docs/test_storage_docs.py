@@ -51,10 +51,10 @@ async def test_recovery_example_in_the_recovery_guide(
     exec(compile(code, "recovery.md", "exec", dont_inherit=True), namespace)
     rescue = namespace["rescue"]
     assert callable(rescue)
-    raft = rescue(machine, "rescued/1.snapshot")
+    raft = rescue(machine)
     assert isinstance(raft, Raft)
     async with raft:
         await raft.wait_for_leader()
         assert await raft.propose(b"old") == b"old:2"
     with pytest.raises(ConfigError, match="remove the setting"):
-        rescue(machine, "rescued/1.snapshot")
+        rescue(machine)
