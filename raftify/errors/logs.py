@@ -93,3 +93,18 @@ def configure_logs(level: int | str, *, as_json: bool) -> None:
 def logs_json() -> bool:
     """Return True if `configure_logs` has selected JSON lines in this process."""
     return any(isinstance(h, _Handler) and h.as_json for h in logging.getLogger().handlers)
+
+
+#: No configuration names this logger, so it shows whether all existing loggers were disabled.
+_UNUSED_LOGGER = logging.getLogger("raftify-unused")
+
+
+def enable_loggers() -> None:
+    """Undo the default of `dictConfig` and `fileConfig`, which disable all existing loggers.
+
+    `serve` has imported raftify and the class before, so both would log nothing.
+    """
+    if _UNUSED_LOGGER.disabled:  # otherwise, a logger is disabled on purpose
+        for logger in [*logging.root.manager.loggerDict.values()]:
+            if isinstance(logger, logging.Logger):
+                logger.disabled = False

@@ -1,27 +1,11 @@
-"""Exceptions and stacks as plain data, and their way back to real exceptions and tracebacks.
+"""Stacks as plain data, and their way back to tracebacks.
 
-Log handlers and error trackers need an exception object with a traceback. But the exception of a
-child process is in another process, and a crash has only the text that `faulthandler` writes. With
-`pickle`, the member would run code that the child selects. So the child sends an `ErrorCopy`, which
-has only texts and numbers, and the member builds an exception from it.
-
-For example, a child raises `shop.SoldOut("tea")` at line 12 of `shop.py`. The member creates a new
-class with the module "shop" and the name "SoldOut", whose base is the closest built-in class. The
-traceback has an empty frame with that file and line, so a handler finds the source.
-
-The library tblib also rebuilds tracebacks. But it transfers exceptions with `pickle`, so only
-`build_traceback` could use it.
-
-Invariants:
-
-- `rebuild` imports nothing, and calls only built-in classes.
-- A rebuilt frame has no variables.
-- A copy has a limited number of exceptions, frames and characters.
+Log handlers and error trackers need a traceback, but a crashed child leaves only the text that
+`faulthandler` writes. A rebuilt traceback has empty frames with the files and the lines.
 """
 
 from __future__ import annotations
 
-import builtins
 import inspect
 import linecache
 import os
@@ -30,13 +14,11 @@ import sys
 import sysconfig
 import traceback
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import lru_cache
 from itertools import dropwhile
 from pathlib import Path, PurePath
 from types import FrameType, FunctionType, TracebackType
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from raftify.errors.text import short_line
 
@@ -44,7 +26,6 @@ from raftify.errors.text import short_line
 _MAX_FRAMES: Final = 80
 #: The limit for one exception together with its causes and the members of its groups.
 _MAX_ERRORS: Final = 32
-_MAX_NOTES: Final = 8
 _MAX_CHARACTERS: Final = 4000
 #: A text with a place is cut to these bytes, so that the place fits into the error of a job.
 _TEXT_BYTES: Final = 900
@@ -219,101 +200,6 @@ def linked_errors(error: BaseException) -> list[BaseException]:
 
 def _members_of(error: BaseException) -> tuple[BaseException, ...]:
     return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
-
-
-@dataclass(slots=True)
-class ErrorCopy:
-    """An exception as plain data.
-
-    Attributes:
-        module, name: those of its class.
-        base: the name of the closest built-in class.
-        text: its `str`, or the message of a group.
-        members: the exceptions of a group.
-    """
-
-    module: str
-    name: str
-    base: str
-    text: str
-    stack: list[Frame]
-    notes: list[str] = field(default_factory=list)
-    cause: ErrorCopy | None = None
-    context: ErrorCopy | None = None
-    members: list[ErrorCopy] = field(default_factory=list)
-
-    @classmethod
-    def of(cls, error: BaseException) -> ErrorCopy:
-        """Return a copy of `error`, with its causes and the members of its groups."""
-        return _copy(error, {id(error)})
-
-    def rebuild(self) -> BaseException:
-        """Return an exception that a log shows like the original one."""
-        error = self._create()
-        if self.notes:
-            error.__notes__ = self.notes
-        if self.cause is not None:
-            error.__cause__ = self.cause.rebuild()
-        if self.context is not None:
-            error.__context__ = self.context.rebuild()
-        return error.with_traceback(build_traceback(self.stack))
-
-    def _create(self) -> BaseException:
-        error: BaseException
-        if self.members:
-            group = BaseExceptionGroup(self.text, [member.rebuild() for member in self.members])
-            kind: type = type(group)
-            error = _stand_in(self.module, self.name, kind)(self.text, group.exceptions)
-            return error
-        base: Any = vars(builtins).get(self.base)
-        is_exception = isinstance(base, type) and issubclass(base, BaseException)
-        # These classes show attributes that the copy does not have.
-        if not is_exception or issubclass(base, BaseExceptionGroup | SyntaxError):
-            base = Exception
-        elif issubclass(base, UnicodeError):
-            base = UnicodeError
-        error = _stand_in(self.module, self.name, base)(_Verbatim(self.text))
-        return error
-
-
-class _Verbatim(str):
-    """The text of an exception. KeyError shows the `repr` of its argument, which it is already."""
-
-    __slots__ = ()
-
-    def __repr__(self) -> str:
-        return str(self)
-
-
-@lru_cache(maxsize=256)
-def _stand_in(module: str, name: str, base: type) -> Any:
-    """Return `base` if it has this name, or else an empty subclass with the name."""
-    if (module, name) == (base.__module__, base.__qualname__):
-        return base
-    return type(name.rpartition(".")[2], (base,), {"__module__": module, "__qualname__": name})
-
-
-def _copy(error: BaseException, seen: set[int]) -> ErrorCopy:
-    """Return a copy of `error`. `seen` has the ids of the copied exceptions, and ends a cycle."""
-
-    def copy_linked(linked: BaseException | None) -> ErrorCopy | None:
-        if linked is None or id(linked) in seen or len(seen) >= _MAX_ERRORS:
-            return None
-        seen.add(id(linked))
-        return _copy(linked, seen)
-
-    kind = type(error)
-    base = next(each for each in kind.__mro__ if vars(builtins).get(each.__name__) is each)
-    text = safe_text(error.message if isinstance(error, BaseExceptionGroup) else error)
-    stack = [frame._replace(file=safe_text(frame.file)) for frame in _shorten(stack_of(error))]
-    copy = ErrorCopy(str(kind.__module__), kind.__qualname__, base.__name__, text, stack)
-    with suppress(AttributeError, TypeError):
-        copy.notes = [safe_text(note) for note in error.__notes__[:_MAX_NOTES]]
-    copy.cause = copy_linked(error.__cause__)
-    if not error.__suppress_context__:
-        copy.context = copy_linked(error.__context__)
-    copy.members = [*filter(None, map(copy_linked, _members_of(error)))]
-    return copy
 
 
 def place_of(error: BaseException, function: Callable[..., object] | None = None) -> str:

@@ -9,7 +9,7 @@ For example, `Shop.buy` raises KeyError at line 12 for 500 calls, and once at li
 two records. If line 12 fails again after a minute, its record says that 499 were not logged.
 
 `log_failure` is for an exception, and `log_stack` for code that hangs or has crashed. A child
-process passes its failures on to the member (`objects/processes/logs.py`), so the limit also holds
+process passes its failures on to the member (`objects/server/logs.py`), so the limit also holds
 when children are replaced.
 
 Invariants:

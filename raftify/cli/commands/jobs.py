@@ -102,8 +102,8 @@ def _work(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     # The user's modules may configure logging, so they are imported before `set_up_logs`.
     state = import_callable(arguments.state)
     effects = [*map(import_callable, arguments.effects)]
-    set_up_logs(arguments.setup, level, as_json=as_json)
-    run_worker(state, effects, arguments)
+    setup = set_up_logs(arguments.setup, level, as_json=as_json)
+    run_worker(state, effects, setup, arguments)
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:

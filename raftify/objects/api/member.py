@@ -82,8 +82,8 @@ from raftify.objects.prefixes import (
     RELAY_PREFIX,
     WORK_PREFIX,
 )
-from raftify.objects.processes.queries import ChildQuery
 from raftify.objects.reads import Queries, ReadRunners, Reads, ThreadReadRunners
+from raftify.objects.server.queries import ChildQuery
 from raftify.objects.state.context import QUERY_TIME_SHARE, Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import run_function
@@ -139,7 +139,7 @@ class MemberEnvironment:
     create_thread: Callable[..., InterruptibleExecutor] = ThreadWorker
     create_runner: Callable[[Definition, Replica, Threads], Runner] = ThreadRunner
     create_query_runners: _CreateQueryRunners | None = None
-    create_effects: Callable[[Definition, Replica, BackgroundTasks], EffectRunner] | None = None
+    create_effects: Callable[..., EffectRunner] | None = None
     starts_jobs: bool = True
 
 
@@ -230,7 +230,7 @@ class MemberService:
         replica = self._raft.state_machine()
         background = self._threads.background
         if environment.create_effects is not None:
-            return environment.create_effects(self._definition, replica, background)
+            return environment.create_effects(self._definition, replica.warn, background)
         # A busy event loop pauses for a thread with `computes`. For the threads of effects, these
         # pauses would take time from the commands.
         create_thread = partial(environment.create_thread, EFFECT_THREAD, computes=False)

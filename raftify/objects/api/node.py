@@ -3,11 +3,10 @@
 `call`, `read` and `watch` are inherited from `Member` (`member.py`). This module adds the start and
 the stop. The constructor starts nothing. `async with node` creates the store of the records, enters
 `Raft.open`, and attaches a `MemberService`, which answers the requests. It also serves the gRPC
-methods for other languages (`json_rpc.py`). It does not wait for a leader. With `subprocess=True`,
-it first starts the process that forks the child processes for the code of the class
-(`processes/template.py`).
+methods for other languages (`json_rpc.py`). It does not wait for a leader.
+The code of the class runs on threads of this process.
 
-The end of the `with` block stops the node, and closes its threads and processes. The same `Node`
+The end of the `with` block stops the node, and closes its threads. The same `Node`
 can then be entered again. `monitor` has the health checks, also while the node is not running.
 
 `lifespan` runs the node as long as an ASGI application. By default, a failure of the node then ends
@@ -18,7 +17,7 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from types import TracebackType
@@ -32,12 +31,7 @@ from raftify.errors.text import line_logger
 from raftify.objects.api.caller import S
 from raftify.objects.api.json_rpc import serve_json
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
-from raftify.objects.processes.code import ClassCode, check_setup
-from raftify.objects.processes.commands import ChildRunner
-from raftify.objects.processes.effects import ChildEffects
-from raftify.objects.processes.queries import QueryChildren
-from raftify.objects.processes.template import Template
-from raftify.objects.state.globals import seed_generators
+from raftify.objects.store.replica import Replica
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
 from raftify.raft.config import Config
@@ -55,15 +49,6 @@ class Node(Member[S]):
     the node fails, the block is cancelled and raises the error of the node.
 
     Args:
-        subprocess: run commands, queries and effects in child processes. Then one that crashes,
-            takes all memory or hangs in C code fails alone. The children import the module of
-            `state`. The start fails if the code reads a global that has another value there, for
-            example because `main` has assigned it. Keep a value that changes in the state.
-            Only effects get RAFTIFY_SECRET and RAFTIFY_SECRET_FILE, after the import.
-        child_setup: a function of a module, without arguments, that each new child process calls.
-            It is for libraries that `main` sets up, such as Sentry or the instrumentation of an
-            HTTP client. The node does not call it in this process. Log records and spans of a
-            child reach this process also without it. Its exception is logged as an error.
         pause_jobs: pause all timers and effects of the cluster at each start, like `raftify-cli
             jobs pause`. This member starts no job before the pause is stored. `raftify-cli jobs
             resume` ends it. Use this on all members if a job stops each leader.
@@ -92,8 +77,6 @@ class Node(Member[S]):
         secret: Secrets | None = None,
         insecure: bool = False,
         config: Config | None = None,
-        subprocess: bool = False,
-        child_setup: Callable[[], object] | None = None,
         pause_jobs: bool = False,
         exit_on_failure: bool = True,
     ) -> None:
@@ -102,12 +85,6 @@ class Node(Member[S]):
         self._exit_on_failure = check_bool("exit_on_failure", exit_on_failure)
         self._pause_jobs = check_bool("pause_jobs", pause_jobs)
         self._data_dir = user_path("data_dir", data_dir)
-        if child_setup is not None:
-            check_setup("child_setup", child_setup)
-        #: Describes the class for a child process. None if commands run on a thread.
-        self._code: ClassCode | None = None
-        if check_bool("subprocess", subprocess):
-            self._code = ClassCode(self._definition, child_setup)
         self._open = partial(
             Raft.open, address=address, cluster=cluster, data_dir=self._data_dir, backend=backend,
             initial_size=initial_size, name=name, create=create, rejoin=rejoin,
@@ -168,26 +145,29 @@ class Node(Member[S]):
                 yield
 
     @asynccontextmanager
+    async def _environment(self, replica: Replica) -> AsyncIterator[MemberEnvironment]:
+        """Provide the parts that run the code of the class during one start."""
+        yield MemberEnvironment()
+
+    @asynccontextmanager
     async def _run(self) -> AsyncIterator[None]:
-        """Run one start of the node. At the end, wait for its threads and child processes."""
-        logger = line_logger(logging.getLogger("raftify"))
+        """Run one start of the node."""
         replica = create_replica(self._definition, self._data_dir)
-        replica.lacks_isolation = self._code is None
+        async with (
+            self._environment(replica) as environment,
+            self._run_member(replica, environment),
+        ):
+            yield
+
+    @asynccontextmanager
+    async def _run_member(
+        self, replica: Replica, environment: MemberEnvironment
+    ) -> AsyncIterator[None]:
+        """Run the `Raft` and its service. At the end, wait for the code of the class."""
+        logger = line_logger(logging.getLogger("raftify"))
         is_first_start = replica.path is not None and not replica.path.exists()
         service = None
-        environment = MemberEnvironment()
-        template = None
         try:
-            if self._code is None:
-                seed_generators(self._definition)
-            else:
-                template = Template(self._code, replica)
-                await template.start()
-                environment = MemberEnvironment(
-                    create_runner=partial(ChildRunner, template),
-                    create_query_runners=partial(QueryChildren, template),
-                    create_effects=partial(ChildEffects, template, self._code),
-                )
             async with self._open(replica) as raft:
                 service = self._attach(raft, environment, logger)
                 if self._pause_jobs:
@@ -212,5 +192,3 @@ class Node(Member[S]):
         finally:
             if service is not None:
                 await run_shielded(service.wait_until_closed())
-            elif template is not None:  # otherwise the runner of `service` closes the template
-                await run_shielded(template.close())

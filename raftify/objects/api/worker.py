@@ -72,6 +72,8 @@ from raftify.objects.jobs.workers.requests import (
     WorkAnswer,
     encode_work_request,
 )
+from raftify.objects.server.children import Children
+from raftify.objects.server.effects import ChildEffects
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EffectFunction
@@ -144,7 +146,9 @@ class _TakenJob:
 class _EffectPlaces:
     """The jobs of one effect in this worker."""
 
-    def __init__(self, effect: EffectFunction[..., Any, Any], runs: EffectRuns) -> None:
+    def __init__(
+        self, effect: EffectFunction[..., Any, Any], runs: EffectRuns | ChildEffects
+    ) -> None:
         self.effect = effect
         self.runs = runs
         #: The jobs whose outcome is not reported yet, by their tasks.
@@ -156,7 +160,7 @@ class _EffectPlaces:
     def count_free(self) -> int:
         """Return how many further jobs the `concurrency` of the effect allows."""
         taken = {(each.job.key, each.job.attempts) for each in self.taken.values()}
-        return self.effect._limits.concurrency - len(taken | self.runs.calls.keys())
+        return self.effect._limits.concurrency - len(taken.union(self.runs.calls))
 
     def remove(self, task: asyncio.Task[None]) -> None:
         del self.taken[task]
@@ -211,6 +215,7 @@ class EffectWorker:
         effects: Sequence[object],
         ttl: float,
         grace: float,
+        children: Children | None = None,
     ) -> None:
         self._definition = definition
         self._link = link
@@ -221,7 +226,12 @@ class EffectWorker:
         self._calls = BackgroundTasks(_LOGGER)
         create_thread = partial(ThreadWorker, EFFECT_THREAD, computes=False)
         self._effects = [
-            _EffectPlaces(effect, EffectRuns(definition, create_thread, self._calls))
+            _EffectPlaces(
+                effect,
+                EffectRuns(definition, create_thread, self._calls)
+                if children is None
+                else ChildEffects(children, definition, lambda _: None, self._calls),
+            )
             for effect in checked_effects(effects)
         ]
         #: The requests for jobs and the attempts. They can continue after a cancellation.
@@ -266,6 +276,7 @@ class EffectWorker:
         self._interruption.set_result(None)
         await self._wait_for_tasks(_RETURN_TIMEOUT)
         await settle(*self._tasks)
+        await asyncio.gather(*(places.runs.close() for places in self._effects))
         await self._calls.end(timeout=_END_TIMEOUT)
 
     async def _wait_for_tasks(self, seconds: float) -> None:
@@ -314,6 +325,7 @@ class EffectWorker:
         return_at = self._loop.time() + _FRONT_SECONDS
         while True:
             await self._wait_for_place(places)
+            await places.runs.prepare(places.effect.name)
             token = secrets.token_bytes(TOKEN_BYTES)
             taking = asyncio.create_task(self._take(places, token, start), name="raftify-take-jobs")
             self._keep(taking)
@@ -441,7 +453,9 @@ class EffectWorker:
             cause = f"attempt {job.attempts} of {job.name!r}: {short_line(end.error)}"
             self._warn(job.effect, "has failed in a job", cause)
         call = end.call and self._definition.commands[job.command].with_version(end.call)
-        report = ReportJob(*taken.proof, call, short_line(end.error), end.is_fatal, end.place)
+        report = ReportJob(
+            *taken.proof, call, short_line(end.error), end.is_fatal, end.place, end.interruption
+        )
         while (answer := await self._send(job.effect, report)) is WorkAnswer.NO_SPACE:
             error = QuotaExceeded("the result does not fit into the storage quota")
             self._warn(job.effect, "cannot report a job, and tries again", error)

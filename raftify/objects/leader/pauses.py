@@ -28,7 +28,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -85,14 +85,20 @@ class CommandPauses:
     """
 
     def __init__(
-        self, definition: Definition, replica: Replica, on_end: Callable[[], None]
+        self,
+        definition: Definition,
+        replica: Replica,
+        on_end: Callable[[], None],
+        wait_for_spare: Callable[[], Awaitable[None]],
     ) -> None:
         self.is_active = False
         self._definition = definition
         self._replica = replica
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
+        self._wait_for_spare = wait_for_spare
+        self._timer: asyncio.Task[None] | None = None
+        self._end_time = -math.inf
         #: By the name of the command.
         self._failures: dict[str, _Failure] = {}
         #: The failed requests of the last abandoned execution. The next one can have them again.
@@ -130,14 +136,17 @@ class CommandPauses:
     def begin(self, seconds: float) -> None:
         """Pause for at least `seconds`, if a command has failed recently."""
         now = self._loop.time()
-        if self._timer is not None and self._timer.when() >= now + seconds:
+        if self._end_time >= now + seconds:
             return
         if any(now - last.time < _FORGET_SECONDS for last in self._failures.values()):
             self.close()
             self.is_active = True
-            self._timer = self._loop.call_later(seconds, self._end)
+            self._end_time = now + seconds
+            self._timer = asyncio.create_task(self._end_after(seconds), name="raftify-pause")
 
-    def _end(self) -> None:
+    async def _end_after(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        await self._wait_for_spare()  # otherwise the next crash lets all calls wait for an import
         self.is_active = False
         self._on_end()
 

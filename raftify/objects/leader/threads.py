@@ -115,6 +115,9 @@ class Runner(Protocol):
     def run(self, job: ExecutorJob) -> asyncio.Future[Batch]:
         """Start `Executor.run`."""
 
+    async def wait_for_spare(self) -> None:
+        """Wait until a lost thread or process could be replaced at once."""
+
     def position(self) -> int:
         """Return `Executor.position`."""
 
@@ -145,6 +148,9 @@ class ThreadRunner:
 
     def run(self, job: ExecutorJob) -> asyncio.Future[Batch]:
         return self._thread.run(self._executor.run, job)
+
+    async def wait_for_spare(self) -> None:
+        """Wait until a lost thread or process could be replaced at once."""
 
     def position(self) -> int:
         return self._executor.position

@@ -7,7 +7,6 @@ savepoints.py   undoes the changes of an inner command that raises
 checks.py       finds a read that changes the state, an object in two places, and similar faults
 definition.py   the fields and methods of a class
 environment.py  the decimal settings and context variables that the code of a class finds
-globals.py      the settings and random generators in the modules of a class
 bases/          `Locks` and `Migration`
 tables/         `Table`
 context.py      `context`, and the limits of a running command

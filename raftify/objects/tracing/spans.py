@@ -135,12 +135,6 @@ def tracer_of(
     return provider.get_tracer(name, version, schema_url)
 
 
-class Providers:
-    """Holds the function that returns the tracer provider. A child process replaces it."""
-
-    find: Callable[[], TracerProvider | None] = staticmethod(global_provider)
-
-
 @contextmanager
 def logging_errors() -> Iterator[None]:
     """Log an exception of the provider, such as one of a span processor, instead of raising it."""
@@ -246,7 +240,7 @@ def start_span(
     """
     span = None
     with logging_errors():
-        if (provider := Providers.find()) is not None and not label.endswith(_UNTRACED):
+        if (provider := global_provider()) is not None and not label.endswith(_UNTRACED):
             values = {f"raftify.{name}": value for name, value in attributes.items()}
             span = _start(provider, role, label, call, values)
     return span

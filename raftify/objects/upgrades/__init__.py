@@ -7,7 +7,6 @@ to the log (`leader/executor.py`), and a tool can apply them to a copy of the re
     staging.py        the key prefixes of the copies that the passes write
     passes.py         `Pass`, the limits of one step, and the passes that copy or check records
     migrations.py     the pass that runs a method of a `Migration`
-    outside_state.py  finds a migration that keeps state outside of its fields
     indexes.py        the passes that build an index, and find its duplicates
     switch.py         the transaction that activates the release, and the moves after it
     steps.py          selects the next transaction, and stores the progress

@@ -24,6 +24,7 @@ Invariants:
 from __future__ import annotations
 
 import copy
+import inspect
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from itertools import islice
@@ -37,12 +38,12 @@ from raftify.errors.arguments import short_repr
 from raftify.errors.tracebacks import with_place
 from raftify.objects.failures import log_failure
 from raftify.objects.state.bases.migration import Migration, SourceMethod, SourceTypes
+from raftify.objects.state.checks import Content
 from raftify.objects.state.context import Interrupted
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.tables.table import Table
 from raftify.objects.state.transaction import StateTransaction
 from raftify.objects.store.records import Changes
-from raftify.objects.upgrades.outside_state import OutsideState
 from raftify.objects.upgrades.passes import Pass, StepWork
 from raftify.objects.values.forms.basic import pack
 from raftify.objects.values.methods import Method
@@ -50,9 +51,6 @@ from raftify.objects.values.shape import Field
 
 #: `_Transaction.key` while no record is being converted.
 _NO_KEY: Final = object()
-#: A step that was limited to fewer records does not search for `OutsideState`, which would take
-#: longer than its work. The first step of a pass has no such limit.
-_CHECKED_RECORDS: Final = 100
 _CONTAINERS: Final = dict | list | set | tuple
 
 
@@ -199,9 +197,9 @@ class RunMigration(Pass):
     def _run_step(self, work: StepWork) -> _Transaction:
         """Run the step with as many records as its transaction allows, and return that one."""
         most = work.position.most
-        outside = (
-            None if 0 < most < _CHECKED_RECORDS else OutsideState(self._definition, self.function)
-        )
+        # Only a test compares the globals. In a member, other threads can change them.
+        module = inspect.unwrap(self.function).__globals__ if self._definition.is_for_tests else {}
+        before = {name: Content(value) for name, value in module.items() if name[:2] != "__"}
         if most:
             # Later records can be smaller. The growth is slow, because each failure wastes a step.
             work.position = structs.replace(work.position, most=most + most // 8 + 1)
@@ -220,7 +218,8 @@ class RunMigration(Pass):
                 break
         if transaction.misuse:
             raise self.refusal(transaction.misuse)
-        if outside is not None and (name := outside.changed_name()):
+        changed = (n for n, old in before.items() if not old.is_same(Content(module.get(n))))
+        if name := next(changed, ""):
             raise self.refusal(
                 f"it changes {name}, but a step can run again, or continue in another process. "
                 "Keep that value in a field of the migration. For a cache, use `functools.cache`"

@@ -15,7 +15,6 @@ from raftify.errors.arguments import MAX_SECONDS, signature_of
 from raftify.objects.jobs.effect_runs import call_function
 from raftify.objects.jobs.steps import BeginEffect, EndEffect
 from raftify.objects.state.context import Context
-from raftify.objects.state.globals import seed_generators
 from raftify.objects.state.jobs.effects import EFFECTS, EffectFailure
 from raftify.objects.state.jobs.scheduling import check_call_size
 from raftify.objects.state.memory import DirectAccess
@@ -72,8 +71,6 @@ class Clock:
                 )
             access.clocks = self._read
             access.random = Random(seed or 0)
-            if seed is not None:
-                seed_generators(access.definition, Random(f"{seed}/generators"))
             access.context = Context(access.context.revision, 0.0, 0.0, access.random)
             self._drivers.append(InstanceDriver(access))
 

@@ -33,7 +33,6 @@ from raftify.objects.jobs.steps import JobStep
 from raftify.objects.state.bases import locks
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, definition_of
-from raftify.objects.state.globals import seed_generators
 from raftify.objects.state.state import S, State
 from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import Reader
@@ -367,7 +366,6 @@ class _MemberDriver(JobDriver):
 
 async def _start(kind: Any, storage: MemStorage, clock: Clock, loop: _LoopThread) -> _MemoryMember:
     member = _MemoryMember(kind)
-    seed_generators(member._definition, keeps_shared=True)
     replica = create_replica(member._definition, None)
     logger = logging.getLogger("raftify")
     driver = _MemberDriver(member, replica, loop)

@@ -20,7 +20,6 @@ from raftify.errors.arguments import short_repr
 from raftify.objects.jobs.releases import count_held_jobs
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
-from raftify.objects.state.globals import seed_generators
 from raftify.objects.state.memory import DirectAccess, NoRecords
 from raftify.objects.state.state import S, State
 from raftify.objects.store.overlay import Overlay
@@ -66,7 +65,6 @@ def upgraded(state: State, kind: type[S]) -> S:
         install(old.definition, records, context)
     records.update(Changes(dict(old.records.scan(b"", END))))
     _rename_class(records, definition)
-    seed_generators(definition, old.random, keeps_shared=True)
     install(definition, records, context)
     warn_about_held_jobs(definition, records, stacklevel=2)
     new = DirectAccess(definition, records)

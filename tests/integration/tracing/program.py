@@ -32,7 +32,7 @@ def main(mode: str, address: str, directory: str, url: str) -> None:
     else:
         caller = blocking.Node(
             Store, address=address, cluster=address, data_dir=directory, config=config,
-            subprocess=mode == "children", child_setup=instrument,
+            _served=mode == "children", child_setup=instrument,
         )  # fmt: skip
     with caller, trace.get_tracer("web").start_as_current_span("request"):
         caller.call(Store.buy, url)

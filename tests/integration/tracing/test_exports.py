@@ -11,11 +11,12 @@ from typing import Any
 
 import pytest
 
-from raftify import Client, ConfigError, Node
+from raftify import Client, ConfigError
+from raftify.objects.server.node import ServedNode
 from tests.integration.tracing import program as caller
 from tests.integration.tracing.receivers import Received, receivers
 from tests.integration.tracing.store import Store
-from tests.objects.processes.errands import SHORT, Errands
+from tests.objects.server.errands import SHORT, Errands
 from tests.support.cli_process import CliProcess
 from tests.support.ports import free_address
 from tests.support.programs import output_of, program, read_until
@@ -125,9 +126,9 @@ async def test_a_child_works_after_an_exception_of_its_setup(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     address = free_address()
-    node = Node(
-        Store, address=address, cluster=address, data_dir=tmp_path, subprocess=True,
-        child_setup=fail_to_set_up,
+    node = ServedNode(
+        Store, address=address, cluster=address, data_dir=tmp_path,
+        setup=fail_to_set_up,
     )  # fmt: skip
     async with node:
         await node.with_options(timeout=40).call(Store.step, None)
@@ -141,9 +142,9 @@ def set_up_slowly() -> None:
 async def test_the_setup_does_not_count_for_the_timeout_of_an_effect(tmp_path: Path) -> None:
     address = free_address()
     log = str(tmp_path / "runs")
-    node = Node(
-        Errands, address=address, cluster=address, data_dir=tmp_path / "data", subprocess=True,
-        child_setup=set_up_slowly,
+    node = ServedNode(
+        Errands, address=address, cluster=address, data_dir=tmp_path / "data",
+        setup=set_up_slowly,
     )  # fmt: skip
     async with node, asyncio.timeout(40):
         patient = node.with_options(timeout=40)
@@ -157,9 +158,9 @@ async def test_the_setup_does_not_count_for_the_timeout_of_an_effect(tmp_path: P
 def test_a_setup_that_no_child_can_call_is_refused(tmp_path: Path, setup: Any) -> None:
     address = "127.0.0.1:1"
     with pytest.raises(ConfigError, match=r"plain function|top level"):
-        Node(
-            Store, address=address, cluster=address, data_dir=tmp_path, subprocess=True,
-            child_setup=setup,
+        ServedNode(
+            Store, address=address, cluster=address, data_dir=tmp_path,
+            setup=setup,
         )  # fmt: skip
 
 

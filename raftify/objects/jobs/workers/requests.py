@@ -28,6 +28,7 @@ from msgspec import Meta, MsgspecError, Struct, msgpack
 
 from raftify.errors import Rejected
 from raftify.objects.jobs.claims import Claimed
+from raftify.objects.jobs.steps import Interruption
 from raftify.objects.prefixes import WORK_PREFIX
 from raftify.objects.state.jobs.scheduling import MAX_CALL_BYTES
 from raftify.objects.store.jobs import FRONT, MAX_NAME_BYTES, QueueStarts
@@ -119,6 +120,7 @@ class ReportJob(JobRequest):
     error: str = ""
     is_fatal: bool = False
     place: str = ""
+    interruption: Interruption = Interruption.NONE
 
 
 class ReturnJob(JobRequest):

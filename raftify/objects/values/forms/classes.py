@@ -49,8 +49,6 @@ from logging import Logger
 from types import MappingProxyType, MemberDescriptorType
 from typing import Any, Final
 
-from msgspec.msgpack import Ext
-
 from raftify.errors import ConfigError
 from raftify.errors.arguments import signature_of
 from raftify.objects.values.forms.aliases import class_name
@@ -72,7 +70,6 @@ from raftify.objects.values.forms.generated import (
     field_writer,
 )
 from raftify.objects.values.forms.pydantic_types import ModelCheck
-from raftify.objects.values.forms.scalars import Extension
 
 MISSING: Final[Any] = object()
 #: A key of the map that is not a field. It lists the fields of a pydantic model that are not in
@@ -191,8 +188,7 @@ class FieldsForm(Form):
     def encode_defaults(self) -> None:
         """Encode the constant defaults. All forms of the hint must be defined.
 
-        A default that does not match its hint does not count as constant. Neither does the default
-        of a record that seems to differ between processes.
+        A default that does not match its hint does not count as constant.
         """
         for attribute in self.attributes:
             if attribute.factory and attribute.is_constant:
@@ -200,8 +196,7 @@ class FieldsForm(Form):
                     plain = attribute.form.write(attribute.factory(), 0)
                 except Mismatch:
                     continue
-                if self.purpose is not Purpose.RECORD or not _is_volatile(plain):
-                    attribute.default = plain
+                attribute.default = plain
         if self.purpose is Purpose.ARGUMENT:
             self._with_default = [a for a in self.attributes if a.default is not MISSING]
 
@@ -697,24 +692,6 @@ def pop_version(arguments: Any) -> int:
 def _has_default(attribute: Attribute, plain: dict[Any, Any]) -> bool:
     """Return True if the map lacks the field, or has its constant default."""
     return bool(plain.get(attribute.stored_name, attribute.default) == attribute.default)
-
-
-def _is_volatile(plain: Any) -> bool:
-    """Return True for a default that looks like the result of `uuid4()`, `now()` or `time()`.
-
-    Without a factory, such a default is evaluated at the import, so it differs in each process. The
-    signs are a UUID of a random or time-based version, a datetime with microseconds, and a float
-    with a fraction in the range of current Unix times.
-    """
-    if type(plain) is Ext:
-        data = bytes(plain.data)
-        is_generated = plain.code == Extension.UUID and data[6] >> 4 in (1, 4, 6, 7)
-        return is_generated or (plain.code == Extension.DATETIME and any(data[7:11]))
-    if type(plain) is float:
-        return 1e9 < plain < 1e10 and not plain.is_integer()
-    if type(plain) is dict:
-        plain = [*plain.values()]
-    return type(plain) is list and any(map(_is_volatile, plain))
 
 
 def _check_class_attributes(bases: Sequence[type], field_names: Container[str]) -> None:

@@ -14,7 +14,6 @@ from raftify import (
     Client,
     Config,
     MemStorage,
-    Node,
     Raft,
     State,
     TlsConfig,
@@ -29,6 +28,7 @@ from raftify.errors import (
     PeerUnreachable,
     PermissionDenied,
 )
+from raftify.objects.server.node import ServedNode
 from raftify.raft.config.secret import HOLDER_NAME, generate_secret
 from raftify.raft.transport.connection.authority import issue_from_secret
 from tests.support.local_cluster import LocalCluster, make_config
@@ -80,7 +80,7 @@ async def test_the_variable_protects_a_class_and_stays_out_of_its_child(
 ) -> None:
     monkeypatch.setenv("RAFTIFY_SECRET", OLD)
     options = single(tmp_path, name="Any Name")
-    async with Node(Child, subprocess=True, **options) as node:
+    async with ServedNode(Child, **options) as node:
         await node.raft.ready()
         assert await asyncio.to_thread(main, ["status", options["address"], "--wait=20"]) == EXIT_OK
         # Neither command waits: it would exceed the time limit of the test.

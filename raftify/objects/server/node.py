@@ -1,0 +1,47 @@
+"""The node of `raftify-cli serve`."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Any
+
+from raftify.concurrency.tasks import run_shielded
+from raftify.objects.api.caller import S
+from raftify.objects.api.member import MemberEnvironment
+from raftify.objects.api.node import Node
+from raftify.objects.server.children import Children
+from raftify.objects.server.code import ClassCode
+from raftify.objects.server.commands import ChildRunner
+from raftify.objects.server.effects import ChildEffects
+from raftify.objects.server.queries import QueryChildren
+from raftify.objects.store.replica import Replica
+
+
+class ServedNode(Node[S]):
+    """A `Node` that runs the code of its class in child processes.
+
+    It is not public. A child only imports the class and calls `setup`, so it would silently lack
+    each setting that a program loads in its `main`.
+    """
+
+    def __init__(
+        self, state: type[S], /, *, setup: Callable[[], object] | None = None, **options: Any
+    ) -> None:
+        super().__init__(state, **options)
+        self._code = ClassCode(self._definition, setup)
+
+    @asynccontextmanager
+    async def _environment(self, replica: Replica) -> AsyncIterator[MemberEnvironment]:
+        replica.lacks_isolation = False
+        children = Children(self._code, replica.path, replica.set_problem)
+        try:
+            await children.start()
+            yield MemberEnvironment(
+                create_runner=partial(ChildRunner, children),
+                create_query_runners=partial(QueryChildren, children),
+                create_effects=partial(ChildEffects, children),
+            )
+        finally:
+            await run_shielded(children.close())

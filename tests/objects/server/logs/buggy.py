@@ -1,0 +1,163 @@
+"""A class with bugs. As a script, it runs a member that reports them to Sentry.
+
+    python buggy.py ADDRESS DATA_DIR thread|child
+
+The variable DSN_IN_MAIN or DSN_AT_IMPORT says where the program configures Sentry and its log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ctypes
+import logging
+import os
+import sys
+import warnings
+from contextlib import suppress
+from datetime import timedelta
+from decimal import Decimal
+
+from raftify import CommandFailed, Config, Node, QueryFailed, State, command, context, effect, query
+from raftify.objects.server.node import ServedNode
+from raftify.raft.node.start import cluster_finder
+
+LOGGER = logging.getLogger("buggy")
+
+
+def configure(dsn: str) -> None:
+    import sentry_sdk  # noqa: PLC0415 - only the script needs it
+    from sentry_sdk.integrations.logging import LoggingIntegration  # noqa: PLC0415
+
+    # This is the default of version 2. Version 3 sends no log records unless it is asked to.
+    sentry_sdk.init(dsn, integrations=[LoggingIntegration(event_level=logging.ERROR)])
+    handler = logging.StreamHandler(sys.stdout)
+    handler.setFormatter(logging.Formatter("record: %(message)s"))
+    LOGGER.addHandler(handler)
+    LOGGER.propagate = False
+    LOGGER.warning("configured")
+
+
+if "DSN_AT_IMPORT" in os.environ:
+    configure(os.environ["DSN_AT_IMPORT"])
+
+
+class SoldOutError(LookupError):
+    pass
+
+
+@effect(attempts=1)
+def charge(card: str) -> None:
+    raise ConnectionError(len(card))
+
+
+@effect(attempts=1, timeout=0.05)
+async def wait_for_provider() -> None:
+    await asyncio.Event().wait()
+
+
+class Buggy(State):
+    count: int = 0
+
+    @command
+    def add(self) -> int:
+        self.count += 1
+        return self.count
+
+    @command(raises=(SoldOutError,))
+    def buy(self, item: str, card: str = "") -> int:
+        if item == "declared":
+            raise SoldOutError(item)
+        if item == "tea":
+            return {"rice": len(card)}["tea"]
+        return {"rice": 1}[item]
+
+    @command
+    def return_text(self) -> int:
+        return "one"  # type: ignore[return-value]
+
+    @query
+    def average(self) -> float:
+        return 1 / (self.count - self.count)
+
+    @command
+    def expire(self) -> None:
+        raise SoldOutError("late")
+
+    @command
+    def schedule_jobs(self, card: str) -> None:
+        context().schedule(timedelta(), Buggy.expire).named("timer")
+        context().schedule(timedelta(), charge, card).named("charge")
+        context().schedule(timedelta(), wait_for_provider).named("wait")
+
+    @command
+    def cancel_timer(self) -> None:
+        context().cancel("timer")
+
+    @command(time_limit=0.1)
+    def loop(self) -> None:
+        while True: pass  # noqa: E701 - one line is one place  # fmt: skip
+
+    @query(time_limit=0.1)
+    def loop_in_query(self) -> None:
+        while True: pass  # noqa: E701  # fmt: skip
+
+    @command
+    def crash(self) -> None:
+        ctypes.string_at(0)
+
+    @command
+    def log(self, level: int, text: str) -> None:
+        LOGGER.log(level, "order %s", text, extra={"items": {"tea": 2}, "price": Decimal("1.50")})
+
+    @command
+    def log_rows(self) -> None:
+        LOGGER.warning("rows %s", ["x" * 10_000] * 500)
+
+    @command
+    def log_group(self) -> None:
+        try:
+            try:
+                raise SoldOutError("tea")
+            except SoldOutError as error:
+                error.add_note("in the basket")
+                raise ExceptionGroup("all", [KeyError("a"), OSError(2, "no file")]) from error
+        except ExceptionGroup:
+            LOGGER.exception("the order has failed")
+
+    @command
+    def warn(self) -> None:
+        warnings.warn("prices are old", RuntimeWarning, stacklevel=1)
+
+    @command(time_limit=0.5)
+    def flood(self) -> None:
+        while True:
+            LOGGER.warning("x" * 10_000)
+
+
+async def main(address: str, directory: str, mode: str) -> None:
+    if "DSN_IN_MAIN" in os.environ:
+        configure(os.environ["DSN_IN_MAIN"])
+    card = "".join(reversed("terces"))  # the source lines in an event must not have it
+    config = Config(tick_interval=0.01)
+    async with (ServedNode if mode == "child" else Node)(
+        Buggy,
+        address=address,
+        cluster=address,
+        data_dir=directory,
+        config=config,
+    ) as node:
+        for _ in range(2):
+            with suppress(CommandFailed):
+                await node.call(Buggy.buy, "tea", card)
+        with suppress(QueryFailed):
+            await node.read(Buggy.average)
+        with suppress(CommandFailed):
+            await node.call(Buggy.loop)
+        await node.call(Buggy.log_group)
+        await node.call(Buggy.schedule_jobs, card)
+        await asyncio.to_thread(sys.stdin.readline)
+
+
+if __name__ == "__main__":
+    vars(cluster_finder).update(_LISTEN=0.15, _LISTEN_BEFORE_LEADING=0)  # a faster start
+    asyncio.run(main(*sys.argv[1:]))

@@ -1,0 +1,94 @@
+"""The limit of a cgroup, the size of a child, and the choice of the child to kill."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftify.objects.server.memory import choose_victims, memory_limit
+from tests.objects.server.resources import small_template
+from tests.support.programs import needs_proc
+
+MIB = 1 << 20
+
+
+@needs_proc
+@pytest.mark.parametrize(
+    ("cgroups", "files"),
+    [
+        ("0::/", {"memory.max": "1000"}),
+        ("0::/system.slice/a.service", {"system.slice/a.service/memory.max": "1000"}),
+        ("0::/a/b", {"a/b/memory.max": "max", "a/memory.max": "1000", "c/memory.max": "5"}),
+        ("0::/a", {"a/memory.max": "2000", "a/memory.high": "1000"}),
+        ("5:cpu:/b\n4:memory:/a\n0::/", {"memory/a/memory.limit_in_bytes": "1000"}),
+        ("4:memory:/docker/abc", {"memory/memory.limit_in_bytes": "1000"}),
+    ],
+    ids=["container", "systemd", "parent", "high", "version 1", "container with version 1"],
+)
+def test_the_lowest_limit_of_the_cgroup_and_its_parents_counts(
+    tmp_path: Path, cgroups: str, files: dict[str, str]
+) -> None:
+    machine = memory_limit(tmp_path)
+    contents = {f"sys/fs/cgroup/{name}": text for name, text in files.items()}
+    for name, text in (contents | {"proc/self/cgroup": cgroups}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert machine > memory_limit(tmp_path) == 1000
+
+
+@pytest.mark.parametrize(
+    ("sizes", "victims"),
+    [
+        ([900, 50, 50], []),
+        ([0, 950, 100], [1]),
+        ([700, 200, 150], [1]),
+        ([700, 200, 200, 200], [1, 2]),
+        ([800, 150, 100], [0]),
+        ([700, *[10] * 40], []),
+    ],
+)
+def test_the_largest_child_is_killed_but_the_one_for_commands_has_priority(
+    sizes: list[int], victims: list[int]
+) -> None:
+    """The first size is that of the child for commands."""
+    by_pid = {pid: size * MIB for pid, size in enumerate(sizes)}
+    assert [*choose_victims(by_pid, [0], 1000 * MIB)] == victims
+
+
+@pytest.fixture(scope="module")
+def template() -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-m", small_template.__name__]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as process:
+        yield process
+
+
+@pytest.mark.slow
+@needs_proc
+@pytest.mark.real
+@pytest.mark.parametrize(
+    ("code", "outcome"),
+    [
+        ("anonymous_map", "killed"),
+        ("named_map", "killed"),
+        ("written_memfd", "killed"),
+        ("copied_pages", "killed"),
+        ("memory_shared_with_forks", "killed"),
+        ("closed_memfd", "spared"),
+        ("closed_map", "spared"),
+        ("untouched_map", "spared"),
+        ("records_on_tmpfs", "spared"),
+        ("replaced_records", "spared"),
+        ("idle_forks", "spared"),
+    ],
+)
+def test_a_child_counts_with_the_memory_that_it_has_added_and_is_not_scanned_while_idle(
+    template: subprocess.Popen[str], code: str, outcome: str
+) -> None:
+    assert template.stdout is not None
+    print(code, file=template.stdin, flush=True)
+    assert template.stdout.readline().split() == [outcome, "0"]

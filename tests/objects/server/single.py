@@ -1,0 +1,22 @@
+"""A cluster of one member that by default runs its commands in a child process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+from raftify import Config, Node
+from raftify.objects.server.node import ServedNode
+from tests.objects.server.hazards import Hazards
+from tests.support.ports import free_address
+
+
+def single(kind: Any, path: Path, *, subprocess: bool = True) -> Node[Hazards]:
+    address, config = free_address(), Config(tick_interval=0.01)
+    return (ServedNode if subprocess else Node)(
+        kind,
+        address=address,
+        cluster=address,
+        data_dir=path,
+        config=config,
+    )
