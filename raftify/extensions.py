@@ -10,7 +10,7 @@ from raftify.raft.api.leader_tasks import LeaderTask
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.service_calls import Leadership, ServiceCalls
 from raftify.raft.api.wait import Wait, Watch
-from raftify.raft.service import Caller, Service
+from raftify.raft.service import Caller, Service, split_request
 from raftify.raft.state_machine import PersistentStateMachine, ServiceAttributes
 from raftify.raft.wire.report import LatencyHistogram, PeerMetrics, ReportedEntry, ReportedEvent
 
@@ -29,4 +29,5 @@ __all__ = [
     "ServiceCalls",
     "Wait",
     "Watch",
+    "split_request",
 ]

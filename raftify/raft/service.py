@@ -9,8 +9,8 @@ to a gRPC service. A `Service` has three optional handlers:
 - `start_query` answers queries instead of the state machine.
 - `stream` runs on any member, and produces a sequence of messages for a client.
 
-This module only defines the types, and checks the handlers when a `Service` is created.
-`raft/node/service/service_host.py` calls the handlers.
+This module defines the types and the header of requests, and checks the handlers when a `Service`
+is created. `raft/node/service/service_host.py` calls the handlers.
 """
 
 from __future__ import annotations
@@ -21,10 +21,18 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import blake2b
-from typing import NamedTuple
+from struct import Struct
+from typing import Final, NamedTuple
 
 from raftify.errors import ConfigError, QueryFailed
 from raftify.errors.arguments import short_repr
+
+#: No UTF-8 text and no MessagePack value begins with these bytes.
+SESSION_PREFIX: Final = b"\xc1raftify"
+#: The header of a session's request (`sessions.py`), as the caller writes it: the prefix; space for
+#: the stamp and the owner; the session id; the number of the request; the lowest number whose
+#: result the caller still needs.
+REQUEST: Final = Struct("<8s29xQQQ")
 
 
 class Caller(NamedTuple):
@@ -51,6 +59,19 @@ def _owner_of(caller: Caller) -> bytes:
     if caller == ("", True):
         return bytes(8)
     return blake2b(f"{caller.is_administrator} {caller.name}".encode(), digest_size=8).digest()
+
+
+def split_request(request: bytes) -> tuple[int, int, int, bytes] | None:
+    """Return the parts of the request of a `Session`, or None for other bytes.
+
+    They are the session's id, the number of the request, the lowest number whose result the caller
+    still needs, and the data. The id 0 asks for a new session, whose id is the response, in 8
+    bytes. The response to an unknown id is SessionExpired.
+    """
+    if len(request) < REQUEST.size or not request.startswith(SESSION_PREFIX):
+        return None
+    _, session_id, number, lowest_pending = REQUEST.unpack_from(request)
+    return session_id, number, lowest_pending, request[REQUEST.size :]
 
 
 def response_bytes(result: object, handler: str = "start_query") -> bytes:

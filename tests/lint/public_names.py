@@ -1,8 +1,8 @@
 """Reads public_names.txt, the list of all public names.
 
 Each paragraph of the file has the name of a module, and then its names. The stable names come
-first. The provisional names follow after the line PROVISIONAL. There, `Session.split` is a
-provisional method of a stable class.
+first. The provisional names follow after the line PROVISIONAL. There, `RaftServiceClient.stream` is
+a provisional method of a stable class.
 """
 
 from __future__ import annotations

@@ -10,6 +10,7 @@ from importlib import import_module
 from pathlib import Path
 from pkgutil import resolve_name
 
+import raftify
 from tests.lint.public_names import PROVISIONAL, PUBLIC, STABLE
 from tests.support.syntax import nodes_of
 
@@ -37,6 +38,14 @@ def private_imports(text: str) -> Iterator[str]:
 def test_the_modules_export_the_listed_names() -> None:
     """A public name is a promise to users. Change the list only on purpose."""
     assert {module: exported(module) for module in PUBLIC} == PUBLIC
+
+
+def test_type_checkers_see_the_same_lazy_names_as_programs() -> None:
+    tree = ast.parse(inspect.getsource(raftify))
+    (for_checkers,) = (node for node in tree.body if isinstance(node, ast.If))
+    declared: dict[str, object] = {}
+    exec(ast.unparse(ast.Module(for_checkers.body, [])), {}, declared)
+    assert declared == {name: getattr(raftify, name) for name in raftify._LAZY}
 
 
 def test_the_api_reference_has_the_stable_and_the_provisional_names() -> None:

@@ -8,7 +8,7 @@ import pytest
 from msgspec import DecodeError, msgpack
 
 from raftify.objects import prefixes
-from raftify.raft.sessions import SESSION_PREFIX
+from raftify.raft.service import SESSION_PREFIX
 
 PREFIXES = [value for name, value in vars(prefixes).items() if name.isupper()]
 

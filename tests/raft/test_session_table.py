@@ -10,12 +10,11 @@ import pytest
 
 from raftify.extensions import Caller
 from raftify.raft import sessions
+from raftify.raft.service import REQUEST, SESSION_PREFIX
 from raftify.raft.sessions import (
     CLOCK_ENTRY,
     NO_RESULT,
     OPEN_ENTRY,
-    REQUEST,
-    SESSION_PREFIX,
     STAMP,
     Rejection,
     SessionTable,

@@ -28,13 +28,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
 from raftify.concurrency.wall_clock import MAX_SKEW, checked_time, is_unset, time_after
 from raftify.objects.store.records import Head
 from raftify.objects.store.replica import Replica
-from raftify.raft.api.raft import Raft
+
+if TYPE_CHECKING:  # child processes import this module, and must not load gRPC
+    from raftify.raft.api.raft import Raft
 
 #: The longest wait for the clocks of the other members, in election timeouts. It has a limit,
 #: because these members can be down.

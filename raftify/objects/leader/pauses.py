@@ -40,7 +40,7 @@ from raftify.objects.leader.executor import Request
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import WARNING_SECONDS, Replica
 from raftify.objects.values.methods import split_call
-from raftify.raft.client.session import Session
+from raftify.raft.service import split_request
 from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: The limits for the seconds of a pause. The longest one is half of the default timeout of a call.
@@ -68,7 +68,7 @@ def session_and_command(request: Request) -> tuple[int, str]:
         if request.is_step:
             step = decode_step(request.data)
             return 0, step.command if isinstance(step, RunTimer) else ""
-        if (parts := Session.split(request.data)) is not None:
+        if (parts := split_request(request.data)) is not None:
             _, call = split_fence(parts[3])
             return parts[0], split_call(split_key(call)[1])[0]
     return 0, ""

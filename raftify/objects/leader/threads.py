@@ -29,7 +29,7 @@ import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final, Protocol
 
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import InterruptibleExecutor
@@ -40,8 +40,10 @@ from raftify.objects.leader.executor import Batch, Executor, ExecutorJob, Reques
 from raftify.objects.state.context import Interrupted, Overdue
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
-from raftify.raft.api.raft import Raft
 from raftify.raft.wire.problem import Problem, ProblemKind
+
+if TYPE_CHECKING:  # child processes import this module, and must not load gRPC
+    from raftify.raft.api.raft import Raft
 
 #: Seconds between two checks whether an abandoned thread has ended.
 _CHECK_INTERVAL: Final = 1.0

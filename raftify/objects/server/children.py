@@ -36,7 +36,6 @@ from raftify.objects.failures import with_place
 from raftify.objects.server.child import Child, ChildKind, Launch
 from raftify.objects.server.code import ClassCode, shapes_of
 from raftify.objects.server.memory import MemoryGuard, memory_limit, size_of
-from raftify.raft.config.protection import SECRET_VARIABLES
 from raftify.raft.wire.problem import Problem, ProblemKind
 
 #: Seconds for the import and the function of `--setup`.
@@ -161,6 +160,9 @@ class Children:
             logs_json(),
             code.modules,
         )
+        # A child imports this module, too, and must not load layer 1.
+        from raftify.raft.config.protection import SECRET_VARIABLES  # noqa: PLC0415
+
         public = {name: text for name, text in os.environ.items() if name not in SECRET_VARIABLES}
         self.calls = Pool(partial(self._start, public), keeps_spare=records is not None)
         self.effects = Pool(partial(self._start, dict(os.environ)), keeps_spare=False)

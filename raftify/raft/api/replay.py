@@ -32,7 +32,8 @@ from typing import BinaryIO
 from raftify.core.types import Entry
 from raftify.errors import Compacted, ConfigError, RejectEntry, SnapshotOutOfDate, StorageCorrupted
 from raftify.raft.node.apply.applier import state_machine_payload
-from raftify.raft.sessions import SESSION_PREFIX, SessionTable, split_snapshot
+from raftify.raft.service import SESSION_PREFIX
+from raftify.raft.sessions import SessionTable, split_snapshot
 from raftify.raft.state_machine import PersistentStateMachine
 from raftify.raft.storage import LogReader
 from raftify.raft.storage.history.backup_file import check_backup_argument, read_backup

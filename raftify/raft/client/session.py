@@ -54,7 +54,8 @@ from raftify.errors.debuggers import has_debugged_within
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.timeouts import has_used_timeout, name_timeout, without_timeout
 from raftify.raft.client.payloads import payload
-from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.service import REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import OPEN_ENTRY
 from raftify.raft.state_machine import AbstractLogEntry
 
 #: Seconds before the first repetition of a request. The delay doubles up to `_MAX_DELAY`.
@@ -74,8 +75,8 @@ class Session:
     certificate can use it.
 
     A `Service` can keep its own sessions: its callers create `Session(raft.extension.request,
-    timeout)`, and it reads their requests with `split`. It must check that a session belongs to
-    `Caller.owner`.
+    timeout)`, and it reads their requests with `split_request`. It must check that a session
+    belongs to `Caller.owner`.
 
     Args:
         propose: sends one attempt, and takes a `timeout`.
@@ -111,21 +112,6 @@ class Session:
         self._next_number = self._lowest_pending = 0
         #: The numbers above `_lowest_pending` whose calls have ended.
         self._finished: set[int] = set()
-
-    @staticmethod
-    def split(request: bytes) -> tuple[int, int, int, bytes] | None:
-        """Return the parts of a session's request, or None for other bytes.
-
-        Provisional: a minor release can change this method.
-
-        They are the session's id, the number of the request, the lowest number whose result the
-        caller still needs, and the data. The id 0 asks for a new session, whose id is the response,
-        in 8 bytes. The response to an unknown id is SessionExpired.
-        """
-        if len(request) < REQUEST.size or not request.startswith(SESSION_PREFIX):
-            return None
-        _, session_id, number, lowest_pending = REQUEST.unpack_from(request)
-        return session_id, number, lowest_pending, request[REQUEST.size :]
 
     async def propose(
         self, data: bytes | AbstractLogEntry, *, timeout: float | None = None

@@ -13,7 +13,8 @@ from typing import Any, TypeVar
 from raftify import State, Table, command, context, query
 from raftify.extensions import Leadership
 from raftify.objects.state.definition import definition_of
-from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.service import REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import OPEN_ENTRY
 from raftify.testing.simulation import SimulatedNode
 from tests.support.states import Members, spend
 

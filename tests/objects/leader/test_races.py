@@ -21,7 +21,8 @@ from raftify.objects.leader import sessions
 from raftify.objects.leader.executor import Executor, ExecutorJob, Request
 from raftify.objects.store.records import ChangeEntry, Changes, LoggedTransaction, StoreReader
 from raftify.objects.store.replica import Replica
-from raftify.raft.sessions import LEADER_HEADER, OPEN_ENTRY, SESSION_PREFIX, STAMP
+from raftify.raft.service import SESSION_PREFIX
+from raftify.raft.sessions import LEADER_HEADER, OPEN_ENTRY, STAMP
 from tests.objects.leader.ledger import (
     LARGE_DISK,
     LARGE_FILE,

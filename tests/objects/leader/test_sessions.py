@@ -15,7 +15,8 @@ from raftify.objects.leader.sessions import Refusal
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store.records import SESSIONS
 from raftify.objects.store.replica import Replica
-from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.service import REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import OPEN_ENTRY
 from tests.support.states import all_records
 
 

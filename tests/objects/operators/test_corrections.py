@@ -19,7 +19,8 @@ from raftify.objects.prefixes import ADMINISTRATOR_PREFIX, CORRECTION_PREFIX
 from raftify.objects.store.records import SHAPE
 from raftify.objects.values.methods import failure_message
 from raftify.raft.client.session import Session
-from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX
+from raftify.raft.service import REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import OPEN_ENTRY
 from tests.support.states import Bank, Members, SimulatedClient, all_records, replicated
 
 ANN = b"ann\0\0"

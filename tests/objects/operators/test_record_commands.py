@@ -25,7 +25,7 @@ from raftify.objects.prefixes import CORRECTION_PREFIX
 from raftify.objects.state.definition import definition_of
 from raftify.objects.store.pages import answer_page_query
 from raftify.objects.store.records import Changes
-from raftify.raft.client.session import Session
+from raftify.raft.service import split_request
 from tests.support.states import CONTEXT, Site
 
 
@@ -82,7 +82,7 @@ class Desk:
     async def read_index(self) -> None: ...
 
     async def request(self, data: bytes, timeout: float | None) -> bytes:
-        parts = Session.split(data.removeprefix(CORRECTION_PREFIX))
+        parts = split_request(data.removeprefix(CORRECTION_PREFIX))
         assert parts is not None
         if not parts[0]:
             return (1).to_bytes(8)

@@ -22,14 +22,8 @@ from raftify.errors import (
 )
 from raftify.raft import sessions
 from raftify.raft.node.apply.runner import StateMachineRunner
-from raftify.raft.sessions import (
-    OPEN_ENTRY,
-    REQUEST,
-    SESSION_PREFIX,
-    SessionTable,
-    file_header,
-    split_snapshot,
-)
+from raftify.raft.service import REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import OPEN_ENTRY, SessionTable, file_header, split_snapshot
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from raftify.testing.simulation.cluster import virtual_time
 from raftify.testing.simulation.instrumentation import WALL_CLOCK_START

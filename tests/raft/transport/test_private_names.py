@@ -10,6 +10,7 @@ import pytest
 
 import raftify
 from raftify import Config, create_client
+from raftify.concurrency.processes import grpc_forks
 from raftify.raft.transport.connection.channel import Dialer
 from raftify.raft.transport.workarounds import poller, wakeups
 from raftify.raft.transport.workarounds.private_names import PRIVATE_NAMES, THREADING
@@ -22,12 +23,13 @@ def test_grpcio_has_each_private_name() -> None:
     assert [each for each in PRIVATE_NAMES if not each.exists()] == []
 
 
-def test_only_one_folder_uses_private_names() -> None:
+def test_only_the_workarounds_use_private_names() -> None:
     names = [each.name for each in PRIVATE_NAMES if each is not THREADING]
     pattern = re.compile(rf"cygrpc|grpc(\.aio)?\._[a-z]|[.\"(](?<!self\.)({'|'.join(names)})\b")
     texts = {path: path.read_text() for path in Path(raftify.__file__).parent.rglob("*.py")}
     users = {path.parent for path, text in texts.items() if "grpc" in text and pattern.search(text)}
-    assert users == {Path(poller.__file__).parent}
+    # The handlers for forks must not import gRPC, so they define the name of the poller's thread.
+    assert users == {Path(module.__file__ or "").parent for module in (poller, grpc_forks)}
 
 
 @pytest.mark.real
@@ -43,7 +45,7 @@ async def test_the_workarounds_find_the_objects_of_grpcio(
     await dialer.close()
     assert direct_write_of(call) is not None
     assert one.transport._listeners[0]._serving
-    assert poller.has_poller()
+    assert grpc_forks.has_poller()
     assert read_all.called
     assert not caplog.records
 

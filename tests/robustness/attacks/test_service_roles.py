@@ -16,7 +16,8 @@ from raftify import Config, Node, Raft, Session, State, TlsConfig, command
 from raftify.errors import PermissionDenied, SessionExpired
 from raftify.extensions import Caller
 from raftify.objects.state.definition import definition_of
-from raftify.raft.sessions import OPEN_ENTRY, REQUEST, SESSION_PREFIX, with_owner
+from raftify.raft.service import REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import OPEN_ENTRY, with_owner
 from raftify.raft.transport import RemoteNode, connect
 from raftify.raft.transport.connection.authority import Authority
 from raftify.raft.transport.protocol.rpcs import PROPOSE

@@ -21,8 +21,7 @@ from raftify.errors import PermissionDenied, RaftifyError, Rejected
 from raftify.errors.text import short_line
 from raftify.objects.leader.corrections.messages import Corrected, Correction, place_of_record
 from raftify.objects.prefixes import CORRECTION_PREFIX
-from raftify.raft.client.session import Session
-from raftify.raft.service import Caller
+from raftify.raft.service import Caller, split_request
 
 
 def admit_correction(
@@ -46,7 +45,7 @@ def admit_correction(
             "`--role admin`, or the secret"
         )
     request = data.removeprefix(CORRECTION_PREFIX)
-    parts = Session.split(request)
+    parts = split_request(request)
     if parts is None:
         raise Rejected("invalid request for a record: it has no session")
     session_id, _, _, body = parts

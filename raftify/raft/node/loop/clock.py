@@ -38,14 +38,8 @@ from typing import Final
 from raftify.concurrency.wall_clock import checked_time
 from raftify.errors.sessions import EXPIRY_INTERVAL
 from raftify.raft.node.shared.context import NodeContext
-from raftify.raft.sessions import (
-    CLOCK_ENTRY,
-    MICROSECONDS,
-    REQUEST,
-    SESSION_PREFIX,
-    STAMP,
-    SessionTable,
-)
+from raftify.raft.service import REQUEST, SESSION_PREFIX
+from raftify.raft.sessions import CLOCK_ENTRY, MICROSECONDS, STAMP, SessionTable
 
 _EMPTY_STAMP: Final = STAMP.pack(SESSION_PREFIX, 0, 0, 0, 0)
 

@@ -1,1 +1,1 @@
-"""Channels and status codes of gRPC; gRPC after a fork; TLS and certificates."""
+"""Channels and status codes of gRPC; TLS and certificates."""

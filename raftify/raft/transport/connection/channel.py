@@ -14,8 +14,8 @@ connects, and checks the revocation list if `TlsConfig.crl` is set.
 Invariants:
 
 - raftify creates each channel and server with `open_channel` or `create_server`. They apply the
-  checks for forks (`forks.py`), and the `workarounds/` for slow event loops and, for channels, for
-  gevent.
+  checks for forks (`grpc_forks.py`), and the `workarounds/` for slow event loops and, for channels,
+  for gevent.
 - A `Dialer` runs at most one attempt to connect at a time. An attempt continues if its callers time
   out or are cancelled.
 - Two channels never share a TCP connection, so heartbeats do not queue behind a snapshot.
@@ -33,15 +33,15 @@ import grpc
 from grpc.aio import Channel, Server, StreamStreamMultiCallable, StreamUnaryMultiCallable
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
-from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
-from raftify.raft.config import Config
-from raftify.raft.peers import Address
-from raftify.raft.transport.connection.forks import (
+from raftify.concurrency.processes.grpc_forks import (
     check_process,
     record_closed,
     record_opened,
     small_poller_stack,
 )
+from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
+from raftify.raft.config import Config
+from raftify.raft.peers import Address
 from raftify.raft.transport.connection.rpc_errors import (
     classify_connection_error,
     describe,

@@ -37,6 +37,7 @@ from typing import Final
 import grpc
 
 from raftify.concurrency.event_loop import keep_timers_running
+from raftify.concurrency.processes.grpc_forks import check_process
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import ConfChangeV2, Message
 from raftify.errors import (
@@ -58,7 +59,6 @@ from raftify.raft.peers import (
 )
 from raftify.raft.service import Caller
 from raftify.raft.transport.connection.channel import Dialer, call_timeout
-from raftify.raft.transport.connection.forks import check_process
 from raftify.raft.transport.connection.rpc_errors import error_of_call, is_being_cancelled
 from raftify.raft.transport.interface import Handshake
 from raftify.raft.transport.outgoing.call_streams import (

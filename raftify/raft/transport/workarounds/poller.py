@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 
 from raftify.concurrency.greenlets import NativeThread, uses_gevent
-from raftify.raft.transport.workarounds.private_names import POLL, THREADING
-
-
-def has_poller() -> bool:
-    """Return True if the poller runs. Python names a thread after its function."""
-    return any(thread.name.endswith(f"({POLL.name})") for thread in threading.enumerate())
+from raftify.raft.transport.workarounds.private_names import THREADING
 
 
 @contextmanager

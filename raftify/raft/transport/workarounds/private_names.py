@@ -14,6 +14,8 @@ from typing import Any, Final
 
 import grpc
 
+from raftify.concurrency.processes.grpc_forks import POLLER_FUNCTION
+
 #: The compiled module of grpcio. Its logger has the same name.
 CORE_MODULE: Final = "grpc._cython.cygrpc"
 _CALL_MODULE: Final = "grpc.aio._call"
@@ -53,7 +55,7 @@ SERVER_LOOP: Final = PrivateName(
     CORE_MODULE, "AioServer", "_server_main_loop", "the program can crash at its end"
 )
 POLL: Final = PrivateName(
-    CORE_MODULE, "PollerCompletionQueue", "_poll_wrapper", "calls can hang after a fork"
+    CORE_MODULE, "PollerCompletionQueue", POLLER_FUNCTION, "calls can hang after a fork"
 )
 THREADING: Final = PrivateName(CORE_MODULE, "", "threading", "calls can hang under gevent")
 

@@ -17,6 +17,7 @@ starts. So the handlers also run in a child that never uses gRPC; see `small_pol
 
 Invariants:
 
+- `import raftify` registers the handlers, so this module does not import gRPC.
 - Each channel and server of raftify is created after `check_process`, inside `small_poller_stack`,
   and is then passed to `record_opened`.
 - A fork waits or runs the garbage collector only after raftify's last channel was closed.
@@ -36,13 +37,12 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakSet
 
-from grpc.aio import Channel, Server
-
 from raftify.concurrency.greenlets import native, uses_gevent
 from raftify.concurrency.processes.fork import FORK_HINT
 from raftify.errors import ConfigError
-from raftify.raft.transport.workarounds.poller import has_poller
 
+#: The function of grpcio that the poller runs. It is a private name.
+POLLER_FUNCTION: Final = "_poll_wrapper"
 #: The names of the threads of gRPC's core begin with one of these.
 _CORE_THREADS: Final = (b"grpc", b"event_engine", b"lifeguard")
 #: This is less than the stack of other threads, which is usually 8 MiB, and at least 2 MiB.
@@ -67,14 +67,14 @@ class _Process:
 
     def __init__(self) -> None:
         #: The channels and servers of raftify. While there is one, the poller runs.
-        self.in_use: WeakSet[Channel | Server] = WeakSet()
+        self.in_use: WeakSet[object] = WeakSet()
         #: The channels in `in_use` that are closed, but not freed yet.
-        self.closed: WeakSet[Channel] = WeakSet()
+        self.closed: WeakSet[object] = WeakSet()
         #: A channel or server was created since a fork last waited for the core's threads.
         self.was_used = False
         self._problem = ""
         #: The channels and servers that the parent had. Freeing one would wait for the poller.
-        self._inherited: list[Channel | Server] = []
+        self._inherited: list[object] = []
         #: The ids of the core's threads that did not end while a fork waited, because other code
         #: uses gRPC, too. Later forks do not wait while one of these threads runs.
         self._lasting_threads: set[str] = set()
@@ -135,6 +135,11 @@ class _Process:
             self.was_used = False
 
 
+def has_poller() -> bool:
+    """Return True if the poller runs. Python names a thread after its function."""
+    return any(thread.name.endswith(f"({POLLER_FUNCTION})") for thread in threading.enumerate())
+
+
 def _threads() -> list[Path]:
     """Return a directory for each thread. The result is empty on systems without /proc."""
     return list(Path("/proc/self/task").glob("*"))
@@ -173,13 +178,13 @@ def check_process() -> None:
         raise ConfigError(f"gRPC is not available: {problem}")
 
 
-def record_opened(item: Channel | Server) -> None:
+def record_opened(item: object) -> None:
     """Record a new channel or server."""
     _PROCESS.in_use.add(item)
     _PROCESS.was_used = True
 
 
-def record_closed(channel: Channel) -> None:
+def record_closed(channel: object) -> None:
     """Record that the next fork can free `channel`."""
     _PROCESS.closed.add(channel)
 
