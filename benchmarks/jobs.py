@@ -146,7 +146,7 @@ PARTS: dict[str, Callable[[Run, Cluster], Awaitable[None]]] = {
 
 async def measure(run: Run) -> None:
     for name in run.arguments.only * run.rounds:
-        options = {"subprocess": 1} if name == "children" else {}
+        options = {"served": 1} if name == "children" else {}
         program = Program((sys.executable, "-m", "benchmarks.jobs_node"), options)
         with run.part(name):
             async with Cluster.open(program, run.directory) as cluster:

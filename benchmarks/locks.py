@@ -12,7 +12,7 @@ _NODE = (sys.executable, "-m", "benchmarks.locks_node")
 #: The program of each row.
 _ROWS = {
     "class, thread": Program(_NODE),
-    "class, subprocess": Program(_NODE, {"subprocess": 1}),
+    "class, served": Program(_NODE, {"served": 1}),
 }
 #: The title of each part, and the number of the tasks that want the lock.
 PARTS = {"free": ("Lock and unlock", 1), "contended": ("Lock and unlock by 8 tasks", 8)}

@@ -13,7 +13,7 @@ from benchmarks.run import Run, create_parser
 #: The first one is the reference.
 PROGRAMS = {
     machine: Program((sys.executable, "-m", "benchmarks.objects_node"), {"machine": machine})
-    for machine in ("hand-written", "thread", "subprocess")
+    for machine in ("hand-written", "thread", "served")
 }
 #: For each part: the method, whether the event loop is busy, and the note of its table.
 PARTS = {

@@ -11,8 +11,8 @@ from time import perf_counter
 from typing import Any
 
 from benchmarks.load import Round, run_round
-from benchmarks.process import Setup, raft_config, run_process, serve
-from raftify import AbstractStateMachine, Config, Node, Raft, State, Table, command, query
+from benchmarks.process import Setup, create_node, raft_config, run_process, serve
+from raftify import AbstractStateMachine, Config, Raft, State, Table, command, query
 
 #: Seconds for which a busy program computes in each iteration of its event loop.
 BUSY_SECONDS = 0.001
@@ -146,9 +146,7 @@ async def run_node(setup: Setup) -> None:
                 lambda: asyncio.sleep(0, machine.count),
             )
         return
-    if kind == "subprocess":
-        place["subprocess"] = True
-    async with Node(Bank, **place) as node:
+    async with create_node(Bank, setup, is_served=kind == "served") as node:
         await serve_node(
             node.raft,
             lambda name, *arguments: node.call(getattr(Bank, name), *arguments),

@@ -124,7 +124,7 @@ def with_secret(command: Sequence[str]) -> tuple[str, ...]:
 def class_contenders(module: Sequence[str], members: int) -> dict[str, Contender]:
     """Return the class of `module` with child processes and with threads."""
     contenders = {}
-    for name, options in ((report.PRODUCTION, {"subprocess": 1}), (report.DEFAULT, {})):
+    for name, options in ((report.PRODUCTION, {"served": 1}), (report.DEFAULT, {})):
         command = with_secret(module)
         program = Program((*command, "node"), UNTUNED | options)
         clients = {"async": (*command, "client"), "threads": (*command, "threads")}

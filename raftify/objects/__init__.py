@@ -12,8 +12,8 @@ command can run again, for example after a failover, but the command takes effec
     leader/    executes the requests of all callers, and appends their changes to the log
     watch/     the recent changes of a member, and `Change`
     locks/     the client of `Locks`: waits for a lock, renews it, and fences its calls
-    processes/ the child processes that run the code of the class
     api/       `Node` and `Client`, which connect the folders above to a running `Raft`
+    server/    the child processes of `serve` and `work`; only the command line tool imports it
 
 `reads.py` schedules the reads. `prefixes.py` marks the requests that are not plain calls.
 `failures.py` logs the failures of the user's code.

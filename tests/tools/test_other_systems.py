@@ -61,13 +61,6 @@ SYNCED = """
 for path in other_systems.synced:
     print(os.path.relpath(path))
 """
-UNAVAILABLE = """
-try:
-    with blocking.Node(Bank, data_dir="child", subprocess=True, **OPTIONS):
-        pass
-except errors.ConfigError as error:
-    print(error)
-"""
 
 
 def module_on(system: str, module: str, *arguments: str) -> AbstractAsyncContextManager[Any]:
@@ -78,9 +71,8 @@ def module_on(system: str, module: str, *arguments: str) -> AbstractAsyncContext
 
 @pytest.mark.slow
 def test_nodes_locks_and_commands_on_windows(tmp_path: Path) -> None:
-    *results, child = output_of(tmp_path, PRETEND.format("win32"), PROGRAM, UNAVAILABLE)
+    results = output_of(tmp_path, PRETEND.format("win32"), PROGRAM)
     assert results == ["5", "10", "False"]
-    assert "on Linux or macOS" in child
 
 
 @pytest.mark.slow

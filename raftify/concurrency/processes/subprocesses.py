@@ -1,6 +1,6 @@
 """Imports a class of the program in a child process.
 
-Replicated objects can run their commands in child processes, and the conformance suites run some
+`raftify-cli serve` runs the code of a class in child processes, and the conformance suites run some
 tests there. This module starts no process. `subprocess_environment` returns the environment for the
 processes of the suites, with the parent's `sys.path`.
 

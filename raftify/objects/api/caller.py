@@ -305,7 +305,7 @@ class StateCaller(Generic[S]):
 
         The read is linearizable: it sees all commands that returned before it began (thesis section
         6.4). It sees the state of one moment while commands continue. It runs on a thread, or with
-        `subprocess=True` and @query in a child process. After the timeout, the next access to a
+        `raftify-cli serve` and @query in a child process. After the timeout, the next access to a
         record raises on a thread, and a child is killed. On a node, a cancellation has this effect,
         too.
 

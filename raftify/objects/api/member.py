@@ -111,7 +111,7 @@ _ADVICE_INTERVAL: Final = 1.0
 _ISOLATION_ADVICE: Final = (
     "Windows cannot run it in child processes: let a supervisor restart each member"
     if sys.platform == "win32"
-    else "In production, use `subprocess=True` or `raftify-cli serve`"
+    else "In production, use `raftify-cli serve` and a Client"
 )
 #: The name in errors of a read that is not code of the program.
 _RECORDS_LABEL: Final = "a read of records"

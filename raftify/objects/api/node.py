@@ -48,6 +48,9 @@ class Node(Member[S]):
     errors. The block is entered immediately, and calls wait for a leader until their timeout. If
     the node fails, the block is cancelled and raises the error of the node.
 
+    The code of the class runs in this process, so its crash ends the program. For isolation, run
+    the members with `raftify-cli serve`, and use a `Client`.
+
     Args:
         pause_jobs: pause all timers and effects of the cluster at each start, like `raftify-cli
             jobs pause`. This member starts no job before the pause is stored. `raftify-cli jobs

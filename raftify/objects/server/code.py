@@ -15,7 +15,6 @@ default, which is harmless because a new record contains all its fields.
 from __future__ import annotations
 
 import hashlib
-import inspect
 import os
 import sys
 from collections.abc import Callable, Iterable
@@ -60,19 +59,6 @@ class ClassCode:
         for file, stamp in _stamps_of(self._stamps).items():
             if stamp != self._stamps[file] and _hash_of(file) != self._hashes[file]:
                 raise ConfigError(f"{file} has changed since this program began: restart it")
-
-
-def check_setup(name: str, setup: object) -> None:
-    """Raise ConfigError unless a child can find `setup` by its name, and call it."""
-    function = inspect.unwrap(setup) if callable(setup) else None
-    if inspect.isfunction(function) and not inspect.ismethod(setup):
-        with suppress(TypeError):
-            inspect.signature(function).bind()
-            if not inspect.iscoroutinefunction(function):
-                return
-    raise ConfigError(
-        f"{name} must be a plain function of a module that needs no arguments, not {setup!r:.60}"
-    )
 
 
 def _hash_of(file: str) -> bytes | None:

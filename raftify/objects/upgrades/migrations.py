@@ -197,9 +197,7 @@ class RunMigration(Pass):
     def _run_step(self, work: StepWork) -> _Transaction:
         """Run the step with as many records as its transaction allows, and return that one."""
         most = work.position.most
-        # Only a test compares the globals. In a member, other threads can change them.
-        module = inspect.unwrap(self.function).__globals__ if self._definition.is_for_tests else {}
-        before = {name: Content(value) for name, value in module.items() if name[:2] != "__"}
+        globals_before = self._globals()
         if most:
             # Later records can be smaller. The growth is slow, because each failure wastes a step.
             work.position = structs.replace(work.position, most=most + most // 8 + 1)
@@ -218,14 +216,26 @@ class RunMigration(Pass):
                 break
         if transaction.misuse:
             raise self.refusal(transaction.misuse)
-        changed = (n for n, old in before.items() if not old.is_same(Content(module.get(n))))
-        if name := next(changed, ""):
-            raise self.refusal(
-                f"it changes {name}, but a step can run again, or continue in another process. "
-                "Keep that value in a field of the migration. For a cache, use `functools.cache`"
-            )
+        for name, content in self._globals().items():
+            if name in globals_before and not globals_before[name].is_same(content):
+                raise self.refusal(
+                    f"it changes the global {name}, but a step can run again, or continue in "
+                    "another process. Keep that value in a field of the migration. For a cache, "
+                    "use `functools.cache`"
+                )
         work.changes = outcome.changes or Changes()
         return transaction
+
+    def _globals(self) -> dict[str, Content]:
+        """Return the globals of the method's module, but only in a test tool.
+
+        A site compares nothing, because other threads of the program can change these globals.
+        """
+        if not self._definition.is_for_tests:
+            return {}
+        found = inspect.unwrap(self.function).__globals__.items()
+        # Python itself changes names such as `__warningregistry__`.
+        return {name: Content(value) for name, value in found if not name.startswith("__")}
 
     def _failure(self, transaction: _Transaction, error: BaseException) -> UpgradeRefused:
         """Log the exception of a step, and return its refusal."""

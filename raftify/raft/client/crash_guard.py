@@ -120,6 +120,6 @@ def fell_silent(address: str) -> ProposalDropped:
     return ProposalDropped(
         f"the member at {address} has frozen, ended or become unreachable during the query: read "
         "again later. The query can be the cause, so it was not sent to another member: if this "
-        "happens again, see that member's log. With `subprocess=True`, a query cannot stop a "
+        "happens again, see that member's log. With `raftify-cli serve`, a query cannot stop a "
         "member, and the client repeats it"
     )._with_reason(ErrorReason.RESPONSE_LOST)

@@ -48,8 +48,7 @@ class Clock:
 
     Args:
         states: instances such as `Bank()`, whose calls use this clock from now on.
-        seed: for their `context().random`, which otherwise has the seed 0, and for the other
-            generators that their commands use.
+        seed: for their `context().random`, which otherwise has the seed 0.
 
     Raises:
         ConfigError: an argument is invalid, or a state has jobs with the times of another clock.

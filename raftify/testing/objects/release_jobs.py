@@ -1,7 +1,10 @@
 """Records the functions that the jobs of a release can call, and checks them in a later release.
 
-These are all commands, and all effects in the package of the class. Their parameters are compared
-like the fields of a record: they can only become wider.
+A waiting job stores the name of its function and its arguments, so a later release must keep that
+function. Each command can be scheduled, so all commands are recorded. No declaration connects an
+effect to a class, so these are the imported effects in the package of the class.
+
+The parameters are compared like the fields of a record: they can only become wider.
 """
 
 from __future__ import annotations
@@ -26,7 +29,8 @@ JOB_ADVICE: Final = (
 
 def job_functions(definition: Definition) -> dict[str, FieldLayout]:
     """Return the parameters of the functions for jobs, by labels such as "command expire"."""
-    package = definition.kind.__module__.rpartition(".")[0] or definition.kind.__module__
+    module = definition.kind.__module__
+    package = module.rpartition(".")[0] or module
     effects = [each for each in EFFECTS.values() if f"{each.__module__}.".startswith(f"{package}.")]
     methods = [each._method for each in effects]
     methods += [each for each in definition.commands.values() if not is_lock_method(each)]

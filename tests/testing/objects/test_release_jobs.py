@@ -3,67 +3,40 @@
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
 from datetime import timedelta
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from raftify import Migration, State, StoredAs, Table, UpgradeRefused, command, context, effect
+from raftify import (
+    Locks,
+    Migration,
+    State,
+    StoredAs,
+    UpgradeRefused,
+    command,
+    context,
+    effect,
+)
 from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.testing import CheckFailed, check_releases, record_release, upgraded
-
-
-@dataclass
-class Order:
-    refund: bool = False
+from tests.objects.imports import list_modules
 
 
 @effect
 def mail_invoice(order: int) -> None: ...
 
 
-def remind_later(desk: Base) -> None:
-    context().schedule(None, type(desk).remind)
-
-
 @StoredAs("Desk")
 class Base(State):
-    orders: Table[int, Order]
-
     @command
-    def mailed(self, result: None) -> None: ...
-
-    @command
-    def visit(self, order: int) -> None: ...
-
-    @command(internal=True)
-    def remind(self) -> None: ...
+    def place(self, order: int) -> None:
+        context().schedule(None, Old.expire, order).named(f"expire-{order}")
+        context().schedule(None, mail_invoice, order)
 
 
 @StoredAs("Desk")
 class Old(Base):
-    @command
-    def place(self, order: int) -> None:
-        self.orders[order] = Order()
-        if self.orders[order].refund:
-            self.refund()
-        self._schedule(order)
-
-    def _schedule(self, order: int) -> None:
-        context().schedule(None, Old.expire, order).named(f"expire-{order}")
-        context().schedule(None, mail_invoice, order).then(type(self).mailed)
-        remind_later(self)
-
-    @command
-    def visit_all(self) -> None:
-        target: Any = self.visit
-        context().for_each(self.orders, target)
-
-    @command
-    def refund(self) -> None: ...
-
     @command
     def expire(self, order: int) -> None: ...
 
@@ -108,14 +81,10 @@ def with_jobs() -> Old:
     return old
 
 
-def test_only_the_functions_of_jobs_are_recorded(file: Path) -> None:
-    assert [*json.loads(file.read_text())["1.0"]["jobs"]] == [
-        "command expire",
-        "command mailed",
-        "command remind",
-        "command visit",
-        "effect mail_invoice",
-    ]
+def test_only_the_effects_in_the_package_of_the_class_are_recorded(file: Path) -> None:
+    jobs = json.loads(file.read_text())["1.0"]["jobs"]
+    assert "effect mail_invoice" in jobs
+    assert f"effect {list_modules.__name__}" not in jobs
 
 
 @pytest.mark.parametrize(
@@ -136,7 +105,7 @@ def test_the_check_fails_if_a_site_would_refuse(
         check_releases(kind, file)
 
 
-def test_wider_parameters_and_the_removal_of_other_commands_pass(file: Path) -> None:
+def test_wider_parameters_pass(file: Path) -> None:
     upgraded(with_jobs(), Wider)
     check_releases(Wider, file)
 
@@ -173,12 +142,12 @@ def test_a_second_record_of_a_release_cannot_have_further_jobs(tmp_path: Path) -
         record_release(Old, tmp_path / "file", "1.0")
 
 
-class Steps(State):
+class Steps(Locks):
     @command
     def begin(self, step: str) -> None:
         context().schedule(None, STEPS[step])
 
-    @command(internal=True)
+    @command
     def ship(self) -> None: ...
 
     @command(every=timedelta(hours=1))
@@ -188,6 +157,8 @@ class Steps(State):
 STEPS = {"paid": Steps.ship}
 
 
-def test_each_internal_command_is_recorded_unless_it_is_periodic(tmp_path: Path) -> None:
+def test_each_command_is_recorded_except_those_of_locks(tmp_path: Path) -> None:
     record_release(Steps, tmp_path / "file", "1.0")
-    assert [*json.loads((tmp_path / "file").read_text())["1.0"]["jobs"]] == ["command ship"]
+    jobs = json.loads((tmp_path / "file").read_text())["1.0"]["jobs"]
+    commands = [label for label in jobs if label.startswith("command ")]
+    assert commands == ["command begin", "command ship", "command tidy"]

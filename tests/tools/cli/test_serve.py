@@ -192,7 +192,7 @@ async def test_a_state_machine_needs_no_module_of_objects(tmp_path: Path) -> Non
     address = free_address()
     async with program(
         "-c", code, "serve", "tests.support.machines:Tally", f"--address={address}",
-        f"--cluster={address}", f"--data-dir={tmp_path}",
+        f"--cluster={address}", f"--data-dir={tmp_path}", "--setup=logging:basicConfig",
         PYTHONDONTWRITEBYTECODE="yes",  # a fork would have the modules already
     ) as server:  # fmt: skip
         await read_until(server, "node 1 serves")

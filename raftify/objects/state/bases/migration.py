@@ -109,7 +109,7 @@ class Migration(State):
 
     The code has the rules of a command, but it cannot schedule jobs. It can run again, and continue
     on another member. So a value that it needs across records, such as a counter, must be a field.
-    A change of a global that it reads refuses the upgrade.
+    In a test, `upgraded` refuses a method that changes a global of its module.
 
     Args:
         version: the version of the data after this migration, at least 2.

@@ -195,10 +195,10 @@ def effect(
     Use `async def` for hundreds of calls at a time. Such an effect must not block. Share one HTTP
     client between the calls, because a new client blocks while it loads certificates.
 
-    With `subprocess=True`, each effect runs in a child process, which has the globals from the
-    import of the class. So create a client or a pool in a function with `functools.cache`, and not
-    in `main` or a lifespan. Otherwise an `async` effect runs on the node's event loop, and a
-    blocking call in it can cause an election.
+    With `raftify-cli serve` and `work`, an effect runs in a child process, which imports the module
+    of the class itself. Import a large library inside the effect, so that the other children do not
+    load it. In a `Node`, an `async` effect runs on the node's event loop, and a blocking call in it
+    can cause an election.
 
     Args:
         attempts: the maximum number of attempts, including those that a change of the leader
