@@ -33,12 +33,21 @@ class Line:
 
 
 @StoredAs("Shop")
-class First(State):
+class Basic(State):
+    """The first release, without the commands that `Shop` lacks."""
+
     prices: Table[str, float]
     users: Table[int, FirstUser]
     lines: Table[int, list[Line]]
     rate: int = 7
 
+    @command
+    def add(self, item: str) -> None:
+        self.prices[item] = 1.1
+
+
+@StoredAs("Shop")
+class First(Basic):
     @command
     def rename(self, key: int, mail: str) -> None:
         self.users[key] = FirstUser(mail)
@@ -46,10 +55,6 @@ class First(State):
     @command
     def add_later(self, item: str) -> None:
         context().schedule(timedelta(seconds=60), First.add, item)
-
-    @command
-    def add(self, item: str) -> None:
-        self.prices[item] = 1.1
 
     @query
     def count(self) -> int:

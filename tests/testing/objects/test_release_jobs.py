@@ -122,7 +122,7 @@ def test_a_job_can_outlive_the_migration_of_its_release(file: Path) -> None:
         pass
 
     record_release(Wider, file, "2.0")
-    with pytest.raises(CheckFailed, match=r"from 1\.0: a waiting job"):
+    with pytest.raises(CheckFailed, match=r"from 1\.0, 2\.0: a waiting job"):
         check_releases(Squashed, file)
 
 
