@@ -82,8 +82,7 @@ from raftify.objects.prefixes import (
     RELAY_PREFIX,
     WORK_PREFIX,
 )
-from raftify.objects.reads import Queries, ReadRunners, Reads, ThreadReadRunners
-from raftify.objects.server.queries import ChildQuery
+from raftify.objects.reads import ChildQuery, Queries, ReadRunners, Reads, ThreadReadRunners
 from raftify.objects.state.context import QUERY_TIME_SHARE, Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import run_function

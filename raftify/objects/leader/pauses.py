@@ -5,7 +5,8 @@ batch is executed again. A client with ten such calls would stop all writes for 
 
 So each hang or crash is followed by a *pause*, in which the further calls of that command wait, and
 all other requests run. The first pause is only long enough for one batch to begin. If the command
-fails again within a minute, the pause is as long as the lost time, at most 5 s.
+fails again within a minute, the pause is as long as the lost time, at most 5 s. With child
+processes, each pause also lasts until the next spare is ready (`server/children.py`).
 
 For example, a client calls `report` in ten tasks, and each call hangs for 5 s. The leader now runs
 one of them, serves the other callers for 5 s, and runs the next one. The status names `report`.
@@ -79,6 +80,7 @@ class CommandPauses:
 
     Args:
         on_end: is called at the end of each pause.
+        wait_for_spare: see `Runner`.
 
     Attributes:
         is_active: there is a pause now.
@@ -97,7 +99,7 @@ class CommandPauses:
         self._on_end = on_end
         self._loop = asyncio.get_running_loop()
         self._wait_for_spare = wait_for_spare
-        self._timer: asyncio.Task[None] | None = None
+        self._task: asyncio.Task[None] | None = None
         self._end_time = -math.inf
         #: By the name of the command.
         self._failures: dict[str, _Failure] = {}
@@ -105,8 +107,8 @@ class CommandPauses:
         self._counted: list[Request] = []
 
     def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._task is not None:
+            self._task.cancel()
 
     def count(self, requests: list[Request], seconds: float) -> None:
         """Start a pause if one of `requests` has caused the loss of an execution of `seconds`."""
@@ -142,7 +144,7 @@ class CommandPauses:
             self.close()
             self.is_active = True
             self._end_time = now + seconds
-            self._timer = asyncio.create_task(self._end_after(seconds), name="raftify-pause")
+            self._task = asyncio.create_task(self._end_after(seconds), name="raftify-pause")
 
     async def _end_after(self, seconds: float) -> None:
         await asyncio.sleep(seconds)

@@ -152,7 +152,7 @@ class ThreadRunner:
         return self._thread.run(self._executor.run, job)
 
     async def wait_for_spare(self) -> None:
-        """Wait until a lost thread or process could be replaced at once."""
+        """Return at once, because a new thread needs no import."""
 
     def position(self) -> int:
         return self._executor.position

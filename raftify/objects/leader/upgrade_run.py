@@ -90,8 +90,8 @@ class UpgradeRun:
         error = Upgrading(
             f"{head.attempts} leaders in a row have ended during one step of the upgrade, so the "
             f"next attempt waits for {delay:g} s. The cause can be "
-            f"{' or '.join(self._migrations()[:5])}. With `subprocess=True` or `raftify-cli "
-            "serve`, a migration cannot end the member"
+            f"{' or '.join(self._migrations()[:5])}. With `raftify-cli serve`, "
+            "a migration cannot end the member"
         )
         self._shapes.refuse_step(error, head.elapsed + delay - elapsed)
 

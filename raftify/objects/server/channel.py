@@ -1,4 +1,4 @@
-"""Messages between the member and its other processes, on a Unix socket.
+"""Messages between a parent and its child, on a Unix socket.
 
 A message is MessagePack with its length in front. `Channel` is for a process with an event loop.
 The other processes use `frame` and `receive` with a blocking socket.
@@ -7,10 +7,8 @@ The other processes use `frame` and `receive` with a blocking socket.
 from __future__ import annotations
 
 import asyncio
-import math
 import select
 import socket
-from contextlib import suppress
 from typing import Final
 
 from msgspec import msgpack
@@ -39,16 +37,9 @@ def blocking_socket(descriptor: int) -> socket.socket:
     return end
 
 
-def receive(end: socket.socket, max_bytes: float = math.inf) -> bytearray:
-    """Wait for the next message.
-
-    Raises:
-        EOFError, OSError: the socket is closed, or the message has more than `max_bytes`.
-    """
-    size = int.from_bytes(_read(end, _LENGTH_BYTES))
-    if size > max_bytes:
-        raise OSError(f"a message has {size:,} bytes")
-    return _read(end, size)
+def receive(end: socket.socket) -> bytearray:
+    """Wait for the next message. Raise EOFError or OSError if the socket is closed."""
+    return _read(end, int.from_bytes(_read(end, _LENGTH_BYTES)))
 
 
 def _read(end: socket.socket, size: int) -> bytearray:
@@ -60,7 +51,7 @@ def _read(end: socket.socket, size: int) -> bytearray:
     return data
 
 
-def is_readable(end: socket.socket, timeout: float) -> bool:
+def is_readable(end: socket.socket | int, timeout: float) -> bool:
     """Return True if a message begins or the socket is closed within `timeout` seconds."""
     poll = select.poll()
     poll.register(end, select.POLLIN)
@@ -70,18 +61,14 @@ def is_readable(end: socket.socket, timeout: float) -> bool:
 class Channel:
     """One end of a socket to another process, on the event loop."""
 
-    def __init__(
-        self, end: socket.socket, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        self._end = end
+    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
 
     @classmethod
     async def open(cls, end: socket.socket) -> Channel:
         """Return a channel with a duplicate of `end`. The caller still closes `end`."""
-        end = end.dup()
-        return cls(end, *await asyncio.open_unix_connection(sock=end, limit=MAX_ENTRY_BYTES))
+        return cls(*await asyncio.open_unix_connection(sock=end.dup(), limit=MAX_ENTRY_BYTES))
 
     def send(self, message: object) -> None:
         if not self._writer.is_closing():
@@ -91,11 +78,6 @@ class Channel:
         """Return the next message. Raise EOFError or OSError if the socket is closed."""
         read = self._reader.readexactly
         return await read(int.from_bytes(await read(_LENGTH_BYTES)))
-
-    def end_output(self) -> None:
-        """Let the other side read the end of the socket. This side can still receive."""
-        with suppress(OSError):
-            self._end.shutdown(socket.SHUT_WR)
 
     def close(self) -> None:
         self._writer.transport.abort()

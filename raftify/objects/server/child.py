@@ -8,6 +8,11 @@ their threads, connections and random generators are its own. The first messages
 
 Both share a file. It has the position of the running request, followed by the child's last stack.
 Each child has a process group, so the programs that it has started end with it.
+
+For example, a command holds the GIL beyond its time limit, and the member calls `Child.end`. That
+sends SIGUSR2. The child writes its stack to the shared file, and the same signal then ends it.
+SIGKILL follows for the whole group. In contrast, `Child.close` first only ends the socket, so that
+the child can run its exit handlers.
 """
 
 from __future__ import annotations
@@ -65,23 +70,21 @@ class Launch(Struct):
     """The first message to a child: which class it imports.
 
     Attributes:
-        digests: the result of `digests_of` in the member.
-        shapes: the result of `shapes_of` in the member.
-        records: `Replica.path`, as bytes.
+        shapes: the result of `shapes_of` in the parent.
+        records: `Replica.path`, as bytes. It is empty for a worker.
         memory_limit: the bytes for the member and all its processes.
-        setup: the `child_setup` of the `Node`.
-        log_level, logs_json: the options of `serve` for the log.
+        setup: the function of `--setup`.
+        log_level, logs_json: the parent's options for the log.
+        modules: further modules with effects.
     """
 
     reference: ClassReference
-    digests: dict[str, bytes]
     shapes: list[bytes]
     records: bytes
     memory_limit: int
     setup: ClassReference | None
     log_level: int
     logs_json: bool
-    #: Further modules with effects.
     modules: list[str]
 
 
@@ -107,16 +110,19 @@ class Ending(Struct):
 class Child:
     """A child process. Call `close` or `end` in any case, also if it has ended by itself.
 
+    Args:
+        path: its `sys.path`.
+
     Attributes:
+        base: the bytes of the process at the end of its import, and 0 until then.
         channel: the socket to the child, after `connect`. `receive` raises after the child's end.
         kind: None until the child is first needed.
-        ending: the task that ends the process.
+        ending: the task that ends the process, after the first call of `close` or `kill`.
     """
 
     channel: Channel
 
     def __init__(self, path: list[str], environment: Mapping[str, str]) -> None:
-        #: The bytes of the process at the end of its import.
         self.base = 0
         self.kind: ChildKind | None = None
         self.ending: asyncio.Task[Ending] | None = None
@@ -164,6 +170,7 @@ class Child:
         return await asyncio.shield(self.kill())
 
     async def _end(self, memory: tuple[int, int] | None = None, *, is_clean: bool) -> Ending:
+        """End the process and its group, and release the descriptors."""
         with self._resources:
             if not is_clean:
                 self._process.send_signal(signal.SIGUSR2)
@@ -181,12 +188,11 @@ class Child:
         return Ending(code, stack.decode(errors="replace"), memory)
 
     def log_end(self, ending: Ending, label: str, *, timeout: str = "") -> str:
-        """Log one error with the stack. Its repetitions are limited (`errors/failures.py`).
-
+        """Log one error with the stack. Its repetitions are limited (`objects/failures.py`).
 
         Args:
             label: names the function that was running, such as "Shop.buy" or "the effect charge".
-            timeout: the message if the member has killed the child after a time limit.
+            timeout: the message if the parent has killed the child after a time limit.
 
         Returns:
             The place in the user's code, such as "shop.py:12", or "".
@@ -196,13 +202,11 @@ class Child:
             error = ChildProcessError(f"the process of {label} has ended with {ending.cause}")
             if ending.stack.startswith("Traceback"):  # an exception outside of the user's code
                 error.add_note(ending.stack.splitlines()[-1])
-        stack = parse_stack(ending.stack)
-        place = log_stack(label, error, stack)
-        return place
+        return log_stack(label, error, parse_stack(ending.stack))
 
 
 def _shared_file() -> BinaryIO:
-    """Return a file without a name, which the member and a child both map."""
+    """Return a file without a name, which the parent and a child both map."""
     if hasattr(os, "memfd_create"):  # a container may have no directory for temporary files
         return os.fdopen(os.memfd_create("raftify"), "r+b")
     return tempfile.TemporaryFile()
@@ -239,6 +243,7 @@ def _reap(group: int) -> bool:
 
 
 async def _wait_for(condition: Callable[[], bool], seconds: float) -> None:
+    """Wait until `condition` holds, but at most for `seconds`."""
     with suppress(TimeoutError):
         async with asyncio.timeout(seconds):
             while not condition():  # noqa: ASYNC110 - a process has no event

@@ -3,6 +3,7 @@
 Invariants:
 
 - A child opens the store only for reading.
+- It runs no code of the class unless the setup has succeeded, because that can load settings.
 - At the end of its channel, it exits as a program does, so exit handlers run.
 - It ignores SIGINT, SIGTERM and SIGHUP. The forks and the programs that it starts do not.
 - The children for queries and effects have a lower priority than the member and the commands.
@@ -36,16 +37,15 @@ from msgspec import msgpack
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.concurrency.processes.subprocesses import load_class
 from raftify.errors.logs import configure_logs, enable_loggers
-from raftify.objects.failures import log_failure
-from raftify.objects.server.channel import blocking_socket, frame, receive
+from raftify.errors.tracebacks import place_of, with_place
+from raftify.objects.server.channel import blocking_socket, frame, is_readable, receive
 from raftify.objects.server.child import (
     POSITION_BYTES,
     STOP_SIGNALS,
     ChildKind,
     Launch,
 )
-from raftify.objects.server.children import Children
-from raftify.objects.server.code import adopt_defaults, load_same_class
+from raftify.objects.server.code import load_same_class
 from raftify.objects.server.commands import serve_commands
 from raftify.objects.server.effects_main import serve_effects
 from raftify.objects.server.memory import MemoryGuard
@@ -70,21 +70,27 @@ _PROGRAMS: Final[dict[ChildKind, Callable[[Definition, Path, socket.socket, memo
 
 
 def main(descriptor: int, file: int, pipe: int) -> None:
-    """Import the class, and serve the parent until it closes the socket `descriptor`."""
-    Children.is_child = True
+    """Import the class, and serve the parent until it closes the socket `descriptor`.
+
+    Args:
+        file: the descriptor of the shared file.
+        pipe: the read end of a pipe that the parent keeps open, and never writes to.
+    """
     parent = blocking_socket(descriptor)
     for each in (file, pipe):
         os.set_inheritable(each, False)  # noqa: FBT003 - positional only
     os.lseek(file, POSITION_BYTES, os.SEEK_SET)
     _end_with_parent(pipe)
+    if is_readable(pipe, 0):
+        return  # the parent has ended before that call, so no signal would end a hanging import
     _handle_signals(file, has_threads=False)
     _let_signals_end_forks()
     try:
         launch = msgpack.decode(receive(parent), type=Launch)
         try:
             definition = _load(launch)
-        except BaseException as error:  # noqa: BLE001 - a script can also call `sys.exit`
-            parent.sendall(frame(f"{type(error).__name__}: {error}"))
+        except BaseException as error:  # noqa: BLE001 - a module can also call `sys.exit`
+            parent.sendall(frame(with_place(f"{type(error).__name__}: {error}", place_of(error))))
             return
         parent.sendall(frame(""))
         kind = msgpack.decode(receive(parent), type=ChildKind)
@@ -105,22 +111,15 @@ def _load(launch: Launch) -> Definition:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a killed child cannot flush
     tune_interpreter()
-    definition = load_same_class(launch.reference, launch.digests)
-    adopt_defaults(definition, launch.shapes)
+    definition = load_same_class(launch.reference, launch.shapes)
     for name in launch.modules:
         importlib.import_module(name)
     setup = None if launch.setup is None else load_class(launch.setup)
-    failure = None
     logging.root.setLevel(launch.log_level)
-    try:
-        if setup is not None:
-            setup()
-    except BaseException as error:  # noqa: BLE001 - monitoring must not stop the commands
-        failure = error
+    if setup is not None:
+        setup()
     enable_loggers()
     configure_logs(logging.root.level, as_json=launch.logs_json)
-    if failure is not None:
-        log_failure("the setup function of a child process", failure)
     if os.environ.get("PYTHONBREAKPOINT", "") == "":  # other values select no or a remote debugger
         sys.breakpointhook = _refuse_breakpoint
     pdb.Pdb.set_trace = _set_trace  # type: ignore[method-assign, assignment]
@@ -134,7 +133,7 @@ def _limit(kind: ChildKind, launch: Launch) -> None:
     with suppress(OSError):
         # If other programs exhaust the memory, the kernel kills the highest score first.
         Path("/proc/self/oom_score_adj").write_text("900" if is_for_commands else "1000")
-    if is_for_commands or kind is ChildKind.QUERIES:
+    if kind is not ChildKind.EFFECTS:
         MemoryGuard(launch.memory_limit).limit_allocations()
     if not is_for_commands:
         with suppress(OSError):  # a sandbox can forbid it
@@ -144,7 +143,7 @@ def _limit(kind: ChildKind, launch: Launch) -> None:
 
 def _handle_signals(file: int, *, has_threads: bool) -> None:
     """Ignore the stop signals. Write the stack after a crash, and before the end by SIGUSR2."""
-    # The member has blocked these signals, so none arrives before this point. They get an empty
+    # The parent has blocked these signals, so none arrives before this point. They get an empty
     # handler, because SIG_IGN would be passed on to the programs that a command starts.
     for name in STOP_SIGNALS:
         signal.signal(signal.Signals[name], _ignore_signal)
@@ -183,7 +182,7 @@ def _let_signals_end_forks() -> None:
 def _refuse_breakpoint(*_args: object, **_options: object) -> NoReturn:
     raise mistake(
         "`breakpoint()` and pdb do not work in a child process, which has no terminal: debug this "
-        "code in a unit test, or on a Node without `subprocess=True`"
+        "code in a unit test, or on a `Node` in your own program"
     )
 
 

@@ -4,12 +4,17 @@ A start takes as long as the import of the class. So there are two pools of idle
 for commands and queries keeps a *spare*, which replaces a lost child at once. The one for effects
 starts a child when a job waits, and gets it back when it has no job.
 
+For example, a command crashes. Its runner takes the spare, so the other calls continue, and the
+pool starts the next spare. The further calls of that command wait for it (`wait_for_spare`).
+Otherwise their next crash would let all calls wait for an import.
+
 Invariants:
 
 - Each pool starts one child at a time, so callers cannot cause more than two imports at once.
 - A child is used only if the files of the program are unchanged before and after its import.
 - After a failed start, `take` raises instead of waiting, and the member avoids the leadership. The
-  running children stay. The pool tries again until a start succeeds.
+  running children stay. The pool tries again until a start succeeds. The member never restarts
+  itself, because new code could begin a migration.
 - Only the children for effects have the variables with the cluster's secret.
 """
 
@@ -21,7 +26,7 @@ import os
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -29,10 +34,10 @@ from typing import Final
 from msgspec import DecodeError, msgpack
 
 from raftify.concurrency.files import limit_advice
-from raftify.concurrency.tasks import settle
+from raftify.concurrency.tasks import BackgroundTasks, settle
 from raftify.errors import CodeUnavailable, ConfigError
 from raftify.errors.logs import logs_json
-from raftify.objects.failures import with_place
+from raftify.errors.tracebacks import with_place
 from raftify.objects.server.child import Child, ChildKind, Launch
 from raftify.objects.server.code import ClassCode, shapes_of
 from raftify.objects.server.memory import MemoryGuard, memory_limit, size_of
@@ -50,11 +55,15 @@ _IDLE_SECONDS: Final = 60.0
 
 
 class Pool:
-    """Idle children.
+    """The idle children for one purpose, and the callers that wait for one.
+
+    Args:
+        start: returns a new child after its import.
+        keeps_spare: start a child whenever none is idle, and not only for a waiting caller.
 
     Attributes:
         problem: why the last start has failed, or "".
-        on_change: is called after each change of `problem`.
+        on_change: is called after each start, which can have changed `problem`.
     """
 
     def __init__(self, start: Callable[[], Awaitable[Child]], *, keeps_spare: bool) -> None:
@@ -67,26 +76,43 @@ class Pool:
         self._waiters: deque[asyncio.Future[Child]] = deque()
         self._is_needed = asyncio.Event()
         self._start_ended = asyncio.Event()
+        #: One caller of `wait_for_spare` has the lock. The next one waits until `_next_turn`.
         self._turn = asyncio.Lock()
         self._next_turn = 0.0
 
     async def take(self, kind: ChildKind) -> Child:
-        """Wait for a child, or raise CodeUnavailable. The commands go first."""
+        """Wait for a child. The caller must end it, or return it with `put`.
+
+        Raises:
+            CodeUnavailable: no child is idle, and the last start has failed.
+        """
         self.tidy()
         if self._idle:
             child, _ = self._idle.popitem()
         elif self.problem:
             raise CodeUnavailable(self.problem)
         else:
-            waiter: asyncio.Future[Child] = asyncio.get_running_loop().create_future()
-            self._waiters.insert(0 if kind is ChildKind.COMMANDS else len(self._waiters), waiter)
-            child = await waiter
+            # All writes wait for the child for commands, so it goes first.
+            child = await self._wait(is_urgent=kind is ChildKind.COMMANDS)
         if child.kind is None:
             child.kind = kind
             child.channel.send(kind)
         return child
 
+    async def _wait(self, *, is_urgent: bool) -> Child:
+        waiter: asyncio.Future[Child] = asyncio.get_running_loop().create_future()
+        self._waiters.insert(0 if is_urgent else len(self._waiters), waiter)
+        try:
+            return await waiter
+        except asyncio.CancelledError:
+            if waiter in self._waiters:
+                self._waiters.remove(waiter)
+            elif not waiter.cancelled() and waiter.exception() is None:
+                self.put(waiter.result())  # the child has arrived just before the cancellation
+            raise
+
     def put(self, child: Child) -> None:
+        """Give a child without work to the first waiting caller, or keep it."""
         child.reset_position()
         while self._waiters:
             if not (waiter := self._waiters.popleft()).done():
@@ -95,7 +121,10 @@ class Pool:
         self._idle[child] = time.monotonic()
 
     async def wait_for_spare(self) -> None:
-        """Wait for an idle child. The callers go one by one, because each may use it up."""
+        """Wait until a child is idle, or a start has failed.
+
+        The callers return one by one, because each of them may crash again and use the spare up.
+        """
         async with self._turn:
             await asyncio.sleep(self._next_turn - time.monotonic())
             while not self._idle and not self.problem:
@@ -103,7 +132,7 @@ class Pool:
             self._next_turn = time.monotonic() + _TURN_SECONDS
 
     def tidy(self) -> None:
-        """Remove the children that have ended or are not needed."""
+        """Remove the children that have ended or are not needed, and wake `fill`."""
         for child, since in [*self._idle.items()]:
             is_surplus = len(self._idle) > 1 and time.monotonic() - since > _IDLE_SECONDS
             if is_surplus or child.ending or child.has_exited():
@@ -120,29 +149,37 @@ class Pool:
                 await self._is_needed.wait()
             try:
                 self.put(await self.start())
-                self.problem, delay = "", 0.0
-            except (ConfigError, OSError) as error:
-                advice = limit_advice(error) if isinstance(error, OSError) else ""
-                self.problem = f"cannot start a child process: {error}{advice}"
+            except Exception as error:  # noqa: BLE001 - also a lack of threads or of memory
+                self._refuse_waiters(error)
                 delay = min(max(2 * delay, _MIN_DELAY), _MAX_DELAY)
-                while self._waiters:
-                    if not (waiter := self._waiters.pop()).done():
-                        waiter.set_exception(CodeUnavailable(self.problem))
-            for notify in (*self.on_change, self._start_ended.set, self._start_ended.clear):
+            else:
+                self.problem = ""
+                delay = 0.0
+            self._start_ended.set()
+            self._start_ended.clear()
+            for notify in self.on_change:
                 notify()
             await asyncio.sleep(delay)
 
+    def _refuse_waiters(self, error: Exception) -> None:
+        advice = limit_advice(error) if isinstance(error, OSError) else ""
+        self.problem = f"cannot start a child process: {error}{advice}"
+        while self._waiters:
+            if not (waiter := self._waiters.pop()).done():
+                waiter.set_exception(CodeUnavailable(self.problem))
+
 
 class Children:
-    """All children of this process. Call `close` in any case.
+    """All children of this process. Its creator calls `close` once, also if `start` fails.
 
     Args:
         records: `Replica.path`. None for a worker, which runs only effects.
         report: shows a problem, or ends it with an empty text.
-    """
 
-    #: True in a child process.
-    is_child = False
+    Attributes:
+        calls: the pool for commands and queries.
+        effects: the pool for effects.
+    """
 
     def __init__(
         self, code: ClassCode, records: Path | None, report: Callable[[Problem], None]
@@ -151,7 +188,6 @@ class Children:
         self._report = report
         self._launch = Launch(
             code.reference,
-            code.digests,
             shapes_of(code.definition),
             os.fsencode(records or ""),
             memory_limit(),
@@ -163,18 +199,16 @@ class Children:
         # A child imports this module, too, and must not load layer 1.
         from raftify.raft.config.protection import SECRET_VARIABLES  # noqa: PLC0415
 
+        # A program that a command starts would inherit the secret.
         public = {name: text for name, text in os.environ.items() if name not in SECRET_VARIABLES}
         self.calls = Pool(partial(self._start, public), keeps_spare=records is not None)
         self.effects = Pool(partial(self._start, dict(os.environ)), keeps_spare=False)
+        #: The children that have not ended: importing, idle or in use.
         self._all: set[Child] = set()
         self._tasks: list[asyncio.Task[None]] = []
 
     async def start(self) -> None:
         """Wait for the first children. Raise ConfigError or OSError if they cannot start."""
-        if Children.is_child:
-            raise ConfigError(
-                "its module starts a node when it is imported: move the class to its own module"
-            )
         # A member begins with the child for commands, and the spare.
         for pool in (self.calls, self.calls) if self._launch.records else (self.effects,):
             pool.put(await pool.start())
@@ -182,8 +216,12 @@ class Children:
             pool.on_change.append(self._show_problem)
             self._tasks.append(asyncio.create_task(pool.fill(), name="raftify-children"))
         self._tasks.append(asyncio.create_task(self._watch(), name="raftify-children"))
+        background = BackgroundTasks(logging.getLogger("raftify"))
+        for task in self._tasks:
+            background.add(task, "keep the child processes")
 
     async def close(self) -> None:
+        """End all children, and wait for their exit handlers. An importing child is killed."""
         await settle(*self._tasks)
         for child in self._all:
             child.close()
@@ -194,19 +232,21 @@ class Children:
         self._report(Problem(ProblemKind.COMMANDS, text, name="child process"))
 
     async def _start(self, environment: Mapping[str, str]) -> Child:
+        """Return a new child that has imported the code of this process."""
         await asyncio.to_thread(self._code.check_files)
-        self._all.add(child := Child(self._code.reference["path"], environment))
-        try:
+        child = Child(self._code.reference["path"], environment)
+        self._all.add(child)
+        with ExitStack() as on_error:
+            on_error.callback(child.kill)
             await child.connect()
             problem = await self._import(child)
             child.base = size_of(child.pid)
+            # This comes first, because a replaced file is the likely cause of a failed import.
             await asyncio.to_thread(self._code.check_files)
             if problem:
                 name = self._code.reference["name"]
-                raise ConfigError(f"a child process cannot import {name}: {problem}")  # noqa: TRY301
-        except BaseException:
-            child.kill()
-            raise
+                raise ConfigError(f"a child process cannot import and set up {name}: {problem}")
+            on_error.pop_all()
         return child
 
     async def _import(self, child: Child) -> str:
@@ -221,6 +261,7 @@ class Children:
         return with_place(late or f"it has ended with {ending.cause}", place)
 
     async def _watch(self) -> None:
+        """Notice the children that have ended or use too much memory, until cancelled."""
         # A worker has no state to protect, and its jobs may need all the memory.
         guard = MemoryGuard(self._launch.memory_limit) if self._launch.records else None
         while True:
@@ -229,11 +270,14 @@ class Children:
                 if child.has_exited():  # a fork of the child can keep the channel open
                     child.kill()
             if guard is not None:
-                running = {child.pid: child for child in self._all if not child.ending}
-                commands = [pid for pid, c in running.items() if c.kind is ChildKind.COMMANDS]
-                bases = {pid: child.base for pid, child in running.items()}
-                for pid, size in guard.find_victims(bases, commands).items():
-                    running[pid].kill((size, guard.budget))
+                self._check_memory(guard)
             self.calls.tidy()
             self.effects.tidy()
             await asyncio.sleep(1.0 if guard is None else guard.check_at - time.monotonic())
+
+    def _check_memory(self, guard: MemoryGuard) -> None:
+        running = {child.pid: child for child in self._all if not child.ending}
+        commands = [pid for pid, child in running.items() if child.kind is ChildKind.COMMANDS]
+        bases = {pid: child.base for pid, child in running.items()}
+        for pid, size in guard.find_victims(bases, commands).items():
+            running[pid].kill((size, guard.budget))

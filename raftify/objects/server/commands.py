@@ -1,7 +1,7 @@
 """ChildRunner: runs the executor in a child process, which a signal can end at any moment.
 
 On a thread, a command that hangs in C code cannot be stopped, and a crash ends the member. With
-`subprocess=True`, the commands therefore run in a child process (decision 38). The runner sends
+`raftify-cli serve`, the commands therefore run in a child process (decision 38). The runner sends
 each `ExecutorJob`, a list of requests, over a socket, and receives its `Batch`: the results and
 their log entry. From a large job, it sends only the first requests. The child reads the member's
 LMDB file directly, and closes it after two idle seconds.
@@ -55,8 +55,8 @@ from raftify.objects.store.lmdb.file import LmdbRecords
 from raftify.objects.store.records import FileId, StoreReader
 from raftify.objects.store.replica import Replica
 
-#: Seconds before the next child is started. The delay doubles while children end or cannot start
-#: without a command as the cause.
+#: Seconds before the next child is taken. The delay doubles while children end without a command as
+#: the cause.
 _MIN_DELAY: Final = 0.05
 _MAX_DELAY: Final = 5.0
 #: A job takes no further request after its requests have exceeded these bytes. The child may
@@ -91,11 +91,7 @@ class _Job(NamedTuple):
 
 
 class ChildRunner:
-    """Implements `Runner` with a child process.
-
-    Args:
-        children: must be started. The runner closes it.
-    """
+    """Implements `Runner` with a child process."""
 
     def __init__(
         self,
@@ -104,7 +100,7 @@ class ChildRunner:
         replica: Replica,
         threads: Threads,
     ) -> None:
-        self._children = children
+        self._pool = children.calls
         self._definition = definition
         self._replica = replica
         #: The current or the next child has had no job.
@@ -137,7 +133,7 @@ class ChildRunner:
         return IDLE if self._child is None else self._child.position
 
     async def wait_for_spare(self) -> None:
-        await self._children.calls.wait_for_spare()
+        await self._pool.wait_for_spare()
 
     def abandon(self, problem: str, request: Request) -> None:
         if self._child is not None:
@@ -150,7 +146,6 @@ class ChildRunner:
     async def close(self) -> None:
         await settle(self._task)
         self._cancel_job()
-        await self._children.close()
 
     def _cancel_job(self) -> None:
         if self._job is not None:
@@ -164,7 +159,7 @@ class ChildRunner:
         self._needs_reset = True
 
     async def _supervise(self) -> None:
-        """Start one child after the other, until `close`."""
+        """Use one child after the other, until `close`."""
         while True:
             with closing(child := await self._take()):
                 await self._end_child(child, is_lost=await self._serve(child))
@@ -175,10 +170,10 @@ class ChildRunner:
             await asyncio.sleep(self._delay)
             self._delay = min(max(2 * self._delay, _MIN_DELAY), _MAX_DELAY)
             try:
-                return await self._children.calls.take(ChildKind.COMMANDS)
+                return await self._pool.take(ChildKind.COMMANDS)
             except CodeUnavailable as error:
                 self._fail_job(error)
-                self._delay = _MIN_DELAY
+                self._delay = _MIN_DELAY  # the next job must not wait long for its error
 
     async def _serve(self, child: Child) -> bool:
         """Pass on the replies of a child. Return True if it has ended, False after `abandon`."""

@@ -16,8 +16,9 @@ Invariants:
 
 - The child for commands is killed only if it uses more than three quarters of the budget.
   Otherwise the largest other child is killed.
-- A process counts with its anonymous memory beyond the size of its child after the import. Shared
-  memory does not count, and neither does a program whose parent has ended.
+- A process counts with its anonymous memory beyond the size of its child after the import, which
+  a fork shares. Shared memory does not count, and neither does a program whose parent has ended.
+- A child counts in full during its import, so an import without an end is killed, too.
 """
 
 from __future__ import annotations
@@ -94,18 +95,18 @@ class MemoryGuard:
         self._reserve = min(int(limit * _RESERVE_SHARE), _MAX_RESERVE_BYTES)
         self._cores = min(os.cpu_count() or 1, _MAX_CORES)
 
-    def find_victims(self, pids: dict[int, int], commands: Collection[int]) -> dict[int, int]:
+    def find_victims(self, bases: dict[int, int], commands: Collection[int]) -> dict[int, int]:
         """Return the children to kill, each with its bytes, and set `check_at`.
 
         Args:
-            pids: the children that are not being killed yet, each with its `Child.base`.
+            bases: `Child.base` by process id, for the children that are not being killed yet.
             commands: the children for commands.
         """
-        left = self._limit - self._reserve - size_of(os.getpid()) - sum(pids.values())
+        left = self._limit - self._reserve - size_of(os.getpid()) - sum(bases.values())
         self.budget = max(min(self._limit // 2, left), 0)
-        families = {pid: [pid, *_descendants(pid)] for pid in pids}
+        families = {pid: [pid, *_descendants(pid)] for pid in bases}
         sizes = {
-            pid: sum(max(size_of(each) - pids[pid], 0) for each in families[pid]) for pid in pids
+            pid: sum(max(size_of(each) - bases[pid], 0) for each in families[pid]) for pid in bases
         }
         victims = choose_victims(sizes, commands, self.budget)
         cores = min(self._cores, max(sum(map(len, families.values())), 1))
@@ -119,7 +120,7 @@ class MemoryGuard:
         """Let an allocation beyond the budget raise MemoryError. A child calls this.
 
         The limit also holds while the member does not run. But it counts reserved memory, too,
-        such as the stacks of threads. So it is only for children without threads.
+        such as the stacks of threads. So it is not for effects, which can have many threads.
         """
         if sys.platform == "linux":
             import resource  # noqa: PLC0415 - Windows does not have it
@@ -162,6 +163,7 @@ def _children(pid: int) -> list[int]:
 
 
 def size_of(pid: int) -> int:
+    """Return the bytes of anonymous memory of a process, or 0 if they are unknown."""
     return _sum(_RESIDENT, _read(f"/proc/{pid}/status"))
 
 

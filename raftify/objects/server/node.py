@@ -24,6 +24,10 @@ class ServedNode(Node[S]):
 
     It is not public. A child only imports the class and calls `setup`, so it would silently lack
     each setting that a program loads in its `main`.
+
+    Args:
+        setup: the function of `--setup`. Each child calls it, but this class does not.
+        options: those of `Node`.
     """
 
     def __init__(
@@ -34,6 +38,7 @@ class ServedNode(Node[S]):
 
     @asynccontextmanager
     async def _environment(self, replica: Replica) -> AsyncIterator[MemberEnvironment]:
+        """Start the children before the member, and end them after it."""
         replica.lacks_isolation = False
         children = Children(self._code, replica.path, replica.set_problem)
         try:

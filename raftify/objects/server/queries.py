@@ -1,7 +1,7 @@
 """QueryChildren: runs the queries of a member in child processes, which a signal can end.
 
 On a thread, a query that holds the GIL or crashes stops its member, and the client then carries it
-to the next leader. With `subprocess=True`, the queries therefore run in children (decision 38).
+to the next leader. With `raftify-cli serve`, the queries therefore run in children (decision 38).
 `reads.py` forms the groups, and decides when a query is slow. This module is the `ReadRunner` for
 these groups. It sends a group as a `_Job`. The child reads the member's LMDB file directly, with
 one snapshot for the job, and sends the results in `_Reply` messages. Its position in shared memory
@@ -16,8 +16,8 @@ A message for each result would cost more than a small query. So the child colle
 a millisecond. If A was that fast, its result is lost with the child, and A runs again together with
 C. This is harmless, because a query changes nothing. The second time, the result is sent at once.
 
-The first query takes the first child, so a follower without reads has none. An idle child closes
-the store after two seconds. It ends after ten to twenty seconds, unless it is the only one.
+The first query takes the spare, so a follower without reads has no child for them. An idle child
+closes the store after two seconds. It ends after ten minutes, unless it is the only one.
 
 Invariants:
 
@@ -61,7 +61,15 @@ from raftify.errors.responses import response_too_large
 from raftify.objects.failures import add_place
 from raftify.objects.leader.executor import IDLE
 from raftify.objects.leader.shapes import ShapeView
-from raftify.objects.reads import MAX_RUNNING, Group, Queries, Read, ReadRunner, state_of
+from raftify.objects.reads import (
+    MAX_RUNNING,
+    ChildQuery,
+    Group,
+    Queries,
+    Read,
+    ReadRunner,
+    state_of,
+)
 from raftify.objects.server.channel import frame, is_readable, receive
 from raftify.objects.server.child import Child, ChildKind
 from raftify.objects.server.children import Children
@@ -83,7 +91,7 @@ _REPLY_BYTES: Final = 64 << 10
 _REPLY_SECONDS: Final = 0.001
 #: Seconds for which a query continues without a caller. Many end by then, which saves a start.
 _CANCEL_SECONDS: Final = 0.5
-#: Seconds for which the status shows a failed start of a child.
+#: Seconds for which the status shows that a child could not run queries.
 _REFUSAL_SECONDS: Final = 60.0
 #: Seconds for which queries are repeated if their child cannot open the store. In this time, the
 #: member has switched to a new file, or has noticed that its file was deleted.
@@ -91,21 +99,9 @@ _OPEN_SECONDS: Final = 3.0
 #: An idle child closes the store after these seconds, so that a replaced file frees its space.
 _CLOSE_SECONDS: Final = 2.0
 #: Seconds between two checks for a child that has begun no query since the last check.
-_IDLE_SECONDS: Final = 10.0
-
-
-class ChildQuery(Struct, array_like=True, gc=False):
-    """The work of one read in a child.
-
-    Attributes:
-        data: the argument of `Queries.answer`.
-        max_bytes: the limit for the result, or 0 for none.
-        is_repeated: a child has run the query before, and its result may have been lost.
-    """
-
-    data: bytes
-    max_bytes: int = 0
-    is_repeated: bool = False
+_CHECK_SECONDS: Final = 10.0
+#: Seconds for which a further child stays without a query. The next one would cost an import.
+_IDLE_SECONDS: Final = 600.0
 
 
 class _Job(Struct, array_like=True):
@@ -395,7 +391,7 @@ class _ChildReadRunner:
         self._child = child
         self._children.count += 1
         self._has_replied = False
-        self._idle_check = self._loop.call_later(_IDLE_SECONDS, self._check_idle)
+        self._idle_check = self._loop.call_later(_CHECK_SECONDS, self._check_idle)
         try:
             if self._group is not None:  # it can have been withdrawn
                 self._send_job(child, self._group)
@@ -420,13 +416,15 @@ class _ChildReadRunner:
             self._verdict = read, error, problem
             self._disconnect()
 
-    def _check_idle(self) -> None:
+    def _check_idle(self, idle_seconds: float = 0.0) -> None:
         """End a child that is not needed, or that does not begin its job."""
         assert self._child is not None
         is_idle = not self._was_used and self._child.position == IDLE
+        idle_seconds = idle_seconds + _CHECK_SECONDS if is_idle else 0.0
         self._was_used = False
-        self._idle_check = self._loop.call_later(_IDLE_SECONDS, self._check_idle)
-        if is_idle and (self._children.count > 1 or self._group is not None):
+        self._idle_check = self._loop.call_later(_CHECK_SECONDS, self._check_idle, idle_seconds)
+        is_surplus = self._children.count > 1 and idle_seconds >= _IDLE_SECONDS
+        if is_surplus or (is_idle and self._group is not None):
             self._disconnect()
 
     async def _end_child(self, child: Child) -> None:
