@@ -11,19 +11,15 @@ _PIDFD_OPEN = 434
 
 
 def pidfd_open(pid: int) -> int:
-    return _call("syscall", _PIDFD_OPEN, pid, 0)
+    return _call(_PIDFD_OPEN, pid, 0)
 
 
 def pidfd_send_signal(descriptor: int, number: int) -> None:
-    _call("syscall", _PIDFD_SEND_SIGNAL, descriptor, number, None, 0)
+    _call(_PIDFD_SEND_SIGNAL, descriptor, number, None, 0)
 
 
-def memfd_create(name: str) -> int:
-    return _call("memfd_create", name.encode(), 0)
-
-
-def _call(function: str, *arguments: object) -> int:
-    result: int = ctypes.CDLL(None, use_errno=True)[function](*arguments)
+def _call(*arguments: object) -> int:
+    result: int = ctypes.CDLL(None, use_errno=True).syscall(*arguments)
     if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code))

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import ctypes
 import os
-import random
 import signal
 import sys
 from dataclasses import dataclass
@@ -18,9 +17,6 @@ from dataclasses import dataclass
 from raftify import Config, Node, State, Table, command, context
 from raftify.objects.server.node import ServedNode
 from raftify.raft.node.start import cluster_finder
-
-RELEASE = 1
-GENERATOR = random.Random(1)
 
 
 @dataclass
@@ -31,7 +27,7 @@ class Origin:
 class Hazards(State):
     count: int = 0
     notes: Table[str, bytes]
-    #: Its record has a default that differs between the member and the template.
+    #: Its record has a default that differs between the member and its children.
     origin: Origin | None = None
 
     @command
@@ -50,12 +46,8 @@ class Hazards(State):
         return self.count
 
     @command
-    def process(self) -> tuple[int, int, int]:
-        return os.getpid(), os.getppid(), RELEASE
-
-    @command
-    def draw(self) -> int:
-        return GENERATOR.getrandbits(63)
+    def process(self) -> int:
+        return os.getpid()
 
     @command
     def swap(self, key: str, note: bytes) -> bytes | None:

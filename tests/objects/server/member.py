@@ -10,6 +10,7 @@ from dataclasses import replace
 from pkgutil import resolve_name
 
 from raftify import Config, Node, RaftConfig
+from raftify.objects.server import queries
 from raftify.objects.server.node import ServedNode
 from raftify.raft.node.start import cluster_finder
 
@@ -38,4 +39,5 @@ async def main(kind: str, address: str, cluster: str, data_dir: str, runner: str
 
 if __name__ == "__main__":
     vars(cluster_finder).update(_LISTEN=0.5, _LISTEN_BEFORE_LEADING=0.1)  # a faster start
+    vars(queries).update(_IDLE_SECONDS=10)  # tests count the remaining children
     asyncio.run(main(*sys.argv[1:]))

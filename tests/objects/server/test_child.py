@@ -10,14 +10,20 @@ import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
 
 from raftify import CommandFailed, Node
 from raftify.concurrency.tasks import settle
+from raftify.errors import CodeUnavailable
 from raftify.objects.jobs.attempts import MAX_UNFINISHED
+from raftify.objects.jobs.interventions import Operate
+from raftify.objects.jobs.operation import operate_request
+from raftify.objects.leader.executor import ExecutorJob
 from raftify.objects.server.channel import Channel
+from raftify.objects.server.children import Pool
 from raftify.objects.server.commands import ChildRunner
 from raftify.objects.store.jobs import JobState
 from raftify.objects.store.lmdb.file import LmdbRecords
@@ -42,7 +48,7 @@ async def running() -> AsyncIterator[list[Node[Hazards]]]:
     yield nodes
     for node in nodes:
         try:
-            child, _, _ = await node.call(Hazards.process)
+            child = await node.call(Hazards.process)
         finally:
             await node.__aexit__(None, None, None)
         assert not exists(child)
@@ -84,11 +90,12 @@ async def failure_between_two_commands(node: Node[Hazards], command: Any, *args:
     return str(error)
 
 
+@pytest.mark.slow
 async def test_a_command_that_holds_the_gil_fails_alone(
     node: Node[Hazards], caplog: pytest.LogCaptureFixture
 ) -> None:
     for _ in range(2):
-        child, _, _ = await node.call(Hazards.process)
+        child = await node.call(Hazards.process)
         message = await failure_between_two_commands(node, Hazards.hold_gil)
         assert "Hazards.hold_gil has exceeded its time limit of 0.2 s" in message
         assert not exists(child)
@@ -113,6 +120,7 @@ async def test_timers_that_harm_their_process_become_dead_letters(
     assert node.raft.metrics().term == term
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "cause"), [("crash", "SIGSEGV"), ("kill", "SIGKILL"), ("exit", "exit code 0")]
 )
@@ -123,22 +131,34 @@ async def test_a_command_that_ends_its_process_fails_alone(
     assert (" in end" in caplog.text) == (how == "crash")
 
 
-@pytest.mark.parametrize("victim", [0], ids=["child"])
-async def test_the_end_of_an_idle_process_fails_no_command(
-    node: Node[Hazards], victim: int, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.slow
+async def test_the_end_of_an_idle_child_fails_no_command(node: Node[Hazards]) -> None:
+    child = await node.call(Hazards.process)
+    os.kill(child, signal.SIGKILL)
+    await wait_for_exit([child], timeout=10)
+    assert await node.with_options(timeout=60).call(Hazards.process) not in (child, os.getpid())
+
+
+@pytest.mark.slow
+async def test_calls_and_operations_fail_while_no_child_can_start(
+    node: Node[Hazards], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    before = await node.call(Hazards.process)
-    os.kill(before[victim], signal.SIGKILL)
-    await wait_for_exit([before[0]], timeout=10)
-    after = await node.with_options(timeout=60).call(Hazards.process)
-    assert after[victim] not in (before[victim], os.getpid())
-    assert (after[1] == before[1]) == (victim == 0)
+    child = await node.call(Hazards.process)
+    with monkeypatch.context() as patch:
+        patch.setattr(Pool, "take", AsyncMock(side_effect=CodeUnavailable("no memory")))
+        os.kill(child, signal.SIGKILL)
+        await wait_for_exit([child], timeout=10)
+        with pytest.raises(CodeUnavailable, match="no memory"):
+            await node.call(Hazards.add)
+        with pytest.raises(CodeUnavailable, match="no memory"):
+            await node.raft.extension.request(operate_request(Operate("pause")))
+    await node.call(Hazards.add)
 
 
 async def test_stop_signals_reach_no_command(node: Node[Hazards]) -> None:
-    processes, count = await node.call(Hazards.process), await node.call(Hazards.add)
+    child, count = await node.call(Hazards.process), await node.call(Hazards.add)
     assert await node.call(Hazards.receive_stop_signals) == count + 1
-    assert await node.call(Hazards.process) == processes
+    assert await node.call(Hazards.process) == child
 
 
 async def test_a_command_can_print_and_pass_large_values(node: Node[Hazards]) -> None:
@@ -153,7 +173,8 @@ async def test_waiting_arguments_are_not_copied_for_each_batch(
     sent, send = list[bytes](), Channel.send
 
     def record(channel: Channel, job: Any) -> None:
-        sent.extend(request.data for request in job.requests if len(request.data) > 1000)
+        if isinstance(job, ExecutorJob):
+            sent.extend(request.data for request in job.requests if len(request.data) > 1000)
         send(channel, job)
 
     monkeypatch.setattr(Channel, "send", record)
@@ -165,17 +186,15 @@ async def test_a_bad_record_makes_the_member_rebuild_and_the_child_use_the_new_f
     node: Node[Hazards],
 ) -> None:
     await node.call(Hazards.swap, "key", b"an intact note")
-    processes, old = await node.call(Hazards.process), records_of(node)
+    child, old = await node.call(Hazards.process), records_of(node)
     with old._environment.begin(write=True) as transaction:
         key, value = next(i for i in transaction.cursor() if b"an intact note" in i[1])
         transaction.put(key, value.replace(b"intact", b"broken"))
     assert await node.call(Hazards.swap, "key", b"new") == b"an intact note"
     assert records_of(node).path != old.path
     assert await node.call(Hazards.swap, "key", b"") == b"new"
-    assert str(old.path) not in await asyncio.to_thread(
-        Path(f"/proc/{processes[0]}/maps").read_text
-    )
-    assert await node.call(Hazards.process) == processes
+    assert str(old.path) not in await asyncio.to_thread(Path(f"/proc/{child}/maps").read_text)
+    assert await node.call(Hazards.process) == child
 
 
 @pytest.mark.slow  # the member reports the problem after three seconds
@@ -183,7 +202,7 @@ async def test_a_child_without_descriptors_is_reported_and_continues_later(
     node: Node[Hazards],
 ) -> None:
     replica, count = node.raft.state_machine(), await node.call(Hazards.add)
-    child, _, _ = await node.call(Hazards.process)
+    child = await node.call(Hazards.process)
     limits = resource.prlimit(child, resource.RLIMIT_NOFILE)
     resource.prlimit(child, resource.RLIMIT_NOFILE, (3, limits[1]))
     try:
@@ -198,18 +217,19 @@ async def test_a_child_without_descriptors_is_reported_and_continues_later(
 
 
 async def test_a_breakpoint_names_the_way_to_debug(node: Node[Hazards]) -> None:
-    with pytest.raises(CommandFailed, match="on a Node without `subprocess=True`"):
+    with pytest.raises(CommandFailed, match="on a `Node`"):
         await node.call(Hazards.debug)
-    with pytest.raises(CommandFailed, match=r"without `subprocess=True` \(at hazards.py"):
+    with pytest.raises(CommandFailed, match=r"your own program \(at hazards.py"):
         await node.call(Hazards.debug_with_pdb)
 
 
+@pytest.mark.slow
 async def test_a_new_child_waits_for_the_entries_of_the_last_one(
     node: Node[Hazards], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An entry on an older state would look like a member whose records differ."""
     replica, count = node.raft.state_machine(), await node.call(Hazards.add)
-    child, _, _ = await node.call(Hazards.process)
+    child = await node.call(Hazards.process)
     is_applying, may_apply = threading.Event(), threading.Event()
     apply, run = replica.apply, ChildRunner.run
     rejected = list[bytes]()

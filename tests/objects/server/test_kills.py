@@ -56,9 +56,10 @@ class Transfers:
 
 
 async def inject_faults(cluster: ThreeProcesses[Ledger], transfers: Transfers) -> None:
-    for victim in (0, 0, 0, 0, 0):  # the child
+    for _ in range(5):
         await transfers.continue_for(100)
-        os.kill((await cluster.client.call(Ledger.processes))[victim], signal.SIGKILL)
+        child, _ = await cluster.client.call(Ledger.processes)
+        os.kill(child, signal.SIGKILL)
         await transfers.continue_for(100)
     for count in (1, 2, 3):  # the leader first
         leader = await cluster.leader()

@@ -14,7 +14,7 @@ from raftify import Config, Node, State, UpgradeRefused
 from raftify.objects.server.node import ServedNode
 from tests.objects.server.migrating import Counts, Crashing, Fleet, Hanging, MarkedFleet
 from tests.support.ports import free_address
-from tests.support.programs import needs_proc
+from tests.support.programs import needs_proc, wait_for_exit
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 pytestmark = [pytest.mark.real, needs_proc]
@@ -31,6 +31,7 @@ def node_of(kind: type[State], address: str, directory: Path) -> Node[Any]:
     )
 
 
+@pytest.mark.slow
 async def test_each_child_reads_old_records_with_the_default_of_its_member(
     tmp_path: Path,
 ) -> None:
@@ -41,9 +42,8 @@ async def test_each_child_reads_old_records_with_the_default_of_its_member(
         mark, child = await node.call(MarkedFleet.mark_and_child)
         assert mark == os.getpid()
         os.kill(child, signal.SIGKILL)
-        next_child = child
-        while next_child == child:  # the signal can need a moment
-            mark, next_child = await node.call(MarkedFleet.mark_and_child)
+        await wait_for_exit([child], timeout=10)
+        mark, _ = await node.call(MarkedFleet.mark_and_child)
         assert mark == await node.read(MarkedFleet.mark) == os.getpid()
 
 

@@ -52,12 +52,6 @@ class Library(State):
             time.sleep(0.005)
         return self.books.get(title)
 
-    @query(time_limit=60)
-    def take_memory(self, size: int) -> int:
-        data = b"x" * size
-        time.sleep(60)
-        return len(data)
-
     @query
     def hang(self) -> None:
         time.sleep(3600)

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from raftify import Config, Node
+from raftify import Config
+from raftify.objects.server.node import ServedNode
 from raftify.objects.store.pages import PageRequest, RecordPage
 from tests.objects.server.queries.palette import CALLS, NextPalette, Palette
 from tests.support.ports import free_address
@@ -23,9 +24,9 @@ pytestmark = [pytest.mark.real, pytest.mark.slow]
 async def test_no_code_of_the_class_runs_in_the_member(tmp_path: Path) -> None:
     address = free_address()
     place: dict[str, Any] = {"address": address, "cluster": address, "data_dir": tmp_path}
-    place |= {"config": Config(tick_interval=0.01), "subprocess": True}
+    place |= {"config": Config(tick_interval=0.01)}
 
-    async with Node(Palette, **place) as node:
+    async with ServedNode(Palette, **place) as node:
         CALLS.clear()
         await node.call(Palette.name, "too long for the key of a table" * 20)
         changes = await node.watch()
@@ -40,7 +41,7 @@ async def test_no_code_of_the_class_runs_in_the_member(tmp_path: Path) -> None:
         await until(lambda: bool(replica.reported_counts["jobs_waiting"]), 30)
         assert CALLS == []
 
-    async with Node(NextPalette, **place) as next_node:
+    async with ServedNode(NextPalette, **place) as next_node:
         CALLS.clear()
         assert await next_node.call(NextPalette.count_names) == 1
         assert CALLS == []

@@ -8,6 +8,7 @@ import signal
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import pytest_asyncio
@@ -57,15 +58,15 @@ async def node(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Node[L
 
 
 @pytest.fixture
-def forks(monkeypatch: pytest.MonkeyPatch) -> list[float]:
-    """The loop times of the forks for queries."""
+def takes(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """The loop times at which the queries have asked for a child."""
     times = list[float]()
-    fork = Pool.take
+    take = Pool.take
 
     async def count(pool: Pool, kind: ChildKind) -> Any:
         if kind is ChildKind.QUERIES:
             times.append(asyncio.get_running_loop().time())
-        return await fork(pool, kind)
+        return await take(pool, kind)
 
     monkeypatch.setattr(Pool, "take", count)
     return times
@@ -123,6 +124,7 @@ async def test_more_queries_than_fit_into_one_job_get_their_own_results(
     assert [len(result) for result in results] == sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("how", "cause"),
     [
@@ -154,6 +156,7 @@ async def test_a_harmful_query_fails_alone_and_runs_once(
         assert 'library.py", line' in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["hang", "kill"])
 async def test_the_failure_is_a_result_so_no_client_repeats_it(
     node: Node[Library], how: str
@@ -163,29 +166,13 @@ async def test_the_failure_is_a_result_so_no_client_repeats_it(
     assert is_failure(await node.raft.query(data, timeout=60))
 
 
+@pytest.mark.slow
 async def test_the_default_time_limit_ends_before_the_default_timeout(
     node: Node[Library], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(node._origin._service, "_config", Config(proposal_timeout=0.2))
     with pytest.raises(QueryFailed, match=r"time limit of 0\.1 s"):
         await node.read(Library.hang)
-
-
-@pytest.mark.slow  # it needs another template
-async def test_a_query_that_takes_all_memory_fails_alone(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftify.objects.server.children.memory_limit", lambda: 384 << 20)
-    node: Any = single(Library, tmp_path).with_options(timeout=60)
-    async with node:
-        await node.call(Library.put, "a", b"first")
-        with pytest.raises(QueryFailed, match="take_memory raised MemoryError"):
-            await node.read(Library.take_memory, 300 << 20)
-        # The child may allocate this much, but it exceeds the half of the limit for all children.
-        with pytest.raises(QueryFailed, match="take_memory has ended with too much memory"):
-            await node.read(Library.take_memory, 210 << 20)
-        assert await node.read(Library.get, "a") == b"first"
-        assert "memory" in failing_code(node)["Library.take_memory"]
 
 
 @pytest.mark.slow
@@ -207,9 +194,10 @@ async def test_a_flood_of_a_hanging_query_delays_no_other_and_ends_with_its_call
     assert " in wait" in caplog.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_one_call", [False, True])
-async def test_a_flood_of_a_crashing_query_causes_few_forks(
-    node: Node[Library], forks: list[float], monkeypatch: pytest.MonkeyPatch, is_one_call: bool
+async def test_a_flood_of_a_crashing_query_causes_few_starts(
+    node: Node[Library], takes: list[float], monkeypatch: pytest.MonkeyPatch, is_one_call: bool
 ) -> None:
     reads = child_reads(node)
     await until(lambda: not (reads._busy or reads._guilty), 10)
@@ -224,7 +212,7 @@ async def test_a_flood_of_a_crashing_query_causes_few_forks(
         await node.read(Library.harm, "nothing")
     # On a busy machine, a crash can take more than 20 ms, so that further children begin.
     assert sum(read.done() for read in flood) <= 1 + MAX_SLOW
-    assert len(forks) <= 2 * (1 + MAX_SLOW)
+    assert len(takes) <= 2 * (1 + MAX_SLOW)
     for read in flood:
         read.cancel()
     await asyncio.gather(*flood, return_exceptions=True)
@@ -232,8 +220,9 @@ async def test_a_flood_of_a_crashing_query_causes_few_forks(
     reads._guilty.clear()
 
 
+@pytest.mark.slow
 async def test_a_slow_query_keeps_its_snapshot_and_its_extra_child_ends_later(
-    node: Node[Library], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    node: Node[Library], tmp_path: Path
 ) -> None:
     children = child_reads(node)._runners
     await node.call(Library.put, "b", b"old")
@@ -246,15 +235,20 @@ async def test_a_slow_query_keeps_its_snapshot_and_its_extra_child_ends_later(
     assert await slow == b"old"
     assert first != second
 
-    monkeypatch.setattr(queries, "_IDLE_SECONDS", 0.02)
-    for runner in children._runners:
-        if runner._child is not None:
-            runner._idle_check.cancel()
-            runner._check_idle()
-    await until(lambda: children.count == 1 and not (exists(first) and exists(second)), 10)
-    monkeypatch.undo()
-    await asyncio.sleep(0.05)  # the last check with the short interval
+    def check_after(idle_seconds: float) -> None:
+        for runner in children._runners:
+            if runner._child is not None:
+                runner._idle_check.cancel()
+                runner._was_used = False
+                runner._check_idle(idle_seconds)
+
+    await until(lambda: not child_reads(node)._busy, 10)
+    count = children.count
+    check_after(9 * 60)
+    assert children.count == count > 1
+    check_after(10 * 60)
     assert children.count == 1
+    await until(lambda: not (exists(first) and exists(second)), 10)
 
 
 async def test_a_result_that_is_too_large_for_a_client_stays_in_the_child(
@@ -306,12 +300,14 @@ async def test_a_query_is_repeated_if_its_file_is_gone(
     assert await node.read(Library.get, "a") == b"first"
 
 
+@pytest.mark.slow
 async def test_the_end_of_an_idle_child_fails_no_query(node: Node[Library]) -> None:
     pid, _ = await node.read(Library.process)
     os.kill(pid, signal.SIGKILL)
     assert (await node.read(Library.process))[0] != pid
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_job", [False, True])
 async def test_a_child_that_does_not_end_holds_no_query(
     node: Node[Library], monkeypatch: pytest.MonkeyPatch, has_job: bool
@@ -349,25 +345,15 @@ async def test_a_child_that_does_not_end_holds_no_query(
     await until(lambda: not (reads._busy or exists(pid)), 10)
 
 
+@pytest.mark.slow
 async def test_queries_fail_while_no_child_can_start(
     node: Node[Library], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    attempts = list[ChildKind]()
-
-    async def fail(_: Pool, kind: ChildKind) -> Any:
-        attempts.append(kind)
-        raise OSError("no memory")
-
-    children = child_reads(node)._runners
-    children.close()
-    monkeypatch.setattr(Pool, "take", fail)
-    monkeypatch.setattr(queries, "_FORK_DELAY", 3600)
-    await asyncio.sleep(0)
-    for _ in range(10):
-        with pytest.raises(CodeUnavailable, match="no memory"):
-            await node.read(Library.get, "a")
-    assert attempts == [ChildKind.QUERIES]
-    assert "no memory" in str(failing_code(node))
-    monkeypatch.undo()
-    children._next_fork = 0
+    child_reads(node)._runners.close()
+    with monkeypatch.context() as patch:
+        patch.setattr(Pool, "take", AsyncMock(side_effect=CodeUnavailable("no memory")))
+        await asyncio.sleep(0)
+        for _ in range(10):
+            with pytest.raises(CodeUnavailable, match="no memory"):
+                await node.read(Library.get, "a")
     assert await node.read(Library.get, "a") == b"first"

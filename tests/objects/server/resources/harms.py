@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ctypes
-import mmap
 import os
 import socket
 import subprocess
@@ -17,7 +16,7 @@ from tests.objects.server.ledger import Ledger
 
 #: With this variable, a member runs like the first process of a container with `LIMIT` bytes.
 IN_CONTAINER = "HARMS_IN_CONTAINER"
-LIMIT = 512 << 20
+LIMIT = 768 << 20
 
 if IN_CONTAINER in os.environ:
     vars(children)["memory_limit"] = lambda: LIMIT
@@ -104,9 +103,6 @@ class Harms(Ledger):
     def allocate(self, size: int) -> None:
         bytes(size)  # the pages are not touched
 
-    @query(time_limit=120)
-    def harm_with_shared_memory(self, harm: Harm, mebibytes: int) -> None:
-        with mmap.mmap(-1, mebibytes << 20) as memory:
-            for _ in range(mebibytes):
-                memory.write(bytes(1 << 20))
-            harm.run()
+    @query
+    def allocate_in_query(self, size: int) -> None:
+        bytes(size)

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
+import os
+import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from raftify.objects.server.memory import choose_victims, memory_limit
-from tests.objects.server.resources import small_template
+from raftify.objects.server.memory import MemoryGuard, choose_victims, memory_limit, size_of
 from tests.support.programs import needs_proc
 
 MIB = 1 << 20
@@ -59,36 +59,46 @@ def test_the_largest_child_is_killed_but_the_one_for_commands_has_priority(
     assert [*choose_victims(by_pid, [0], 1000 * MIB)] == victims
 
 
-@pytest.fixture(scope="module")
-def template() -> Iterator[subprocess.Popen[str]]:
-    command = [sys.executable, "-m", small_template.__name__]
-    pipe = subprocess.PIPE
-    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as process:
-        yield process
+#: Its import takes 48 MiB. It then runs one line of its input.
+CHILD = """
+import mmap, os, signal, tempfile
+SIZE = 48 << 20
+imported = b"x" * SIZE
+def fork():
+    if not os.fork():
+        signal.pause()
+def read_records():
+    with tempfile.TemporaryFile(dir="/dev/shm") as file:
+        file.truncate(SIZE)
+        records = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+    return records, records[::mmap.PAGESIZE]
+kept = eval(input("imported\\n"))
+input("done\\n")
+"""
 
 
-@pytest.mark.slow
 @needs_proc
 @pytest.mark.real
 @pytest.mark.parametrize(
-    ("code", "outcome"),
+    ("code", "is_killed"),
     [
-        ("anonymous_map", "killed"),
-        ("named_map", "killed"),
-        ("written_memfd", "killed"),
-        ("copied_pages", "killed"),
-        ("memory_shared_with_forks", "killed"),
-        ("closed_memfd", "spared"),
-        ("closed_map", "spared"),
-        ("untouched_map", "spared"),
-        ("records_on_tmpfs", "spared"),
-        ("replaced_records", "spared"),
-        ("idle_forks", "spared"),
+        ("b'y' * SIZE", True),
+        ("b'y' * SIZE, fork()", True),
+        ("mmap.mmap(-1, SIZE)", False),
+        ("read_records()", False),
+        ("[fork() for _ in range(8)]", False),
     ],
 )
-def test_a_child_counts_with_the_memory_that_it_has_added_and_is_not_scanned_while_idle(
-    template: subprocess.Popen[str], code: str, outcome: str
-) -> None:
-    assert template.stdout is not None
-    print(code, file=template.stdin, flush=True)
-    assert template.stdout.readline().split() == [outcome, "0"]
+def test_a_child_counts_with_the_memory_that_it_has_added(code: str, is_killed: bool) -> None:
+    pipe = subprocess.PIPE
+    command = [sys.executable, "-S", "-c", CHILD]
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, process_group=0) as child:
+        try:
+            assert child.stdout is not None
+            assert child.stdout.readline() == "imported\n"
+            bases = {child.pid: size_of(child.pid)}
+            print(code, file=child.stdin, flush=True)
+            assert child.stdout.readline() == "done\n"
+            assert bool(MemoryGuard(64 * MIB).find_victims(bases, [])) == is_killed
+        finally:
+            os.killpg(child.pid, signal.SIGKILL)

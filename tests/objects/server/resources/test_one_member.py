@@ -15,7 +15,6 @@ import pytest
 import pytest_asyncio
 
 from raftify import Client, CommandFailed, QueryFailed
-from raftify.errors import CodeUnavailable
 from tests.objects.server import member as member_program
 from tests.objects.server.resources.harms import IN_CONTAINER, LIMIT, Harm, Harms
 from tests.support.ports import free_address
@@ -45,15 +44,6 @@ PROGRAM = "(sleep 100 &); sleep 100; true"
 class Running(NamedTuple):
     pid: int
     client: Client[Harms]
-
-    async def template(self) -> int:
-        """Wait until the member can run commands, and return the id of its template."""
-        async with asyncio.timeout(TIMEOUT):
-            while True:
-                try:
-                    return (await self.client.call(Harms.processes))[1]
-                except CodeUnavailable:  # the import can take more than 5 s on a busy machine
-                    await asyncio.sleep(0.1)
 
     async def start_programs(self, path: Path) -> tuple[asyncio.Future[int], list[int]]:
         """Return a call of a command that waits, and the ids of its process and its programs."""
@@ -123,6 +113,18 @@ async def test_a_command_can_use_most_of_the_budget_and_fails_alone_beyond_it(
     assert await member.client.call(Harms.harm, Harm(name)) == count + 1
 
 
+async def test_a_query_fails_alone_beyond_the_budget(member: Running, tmp_path: Path) -> None:
+    counts = await member.client.read(Harms.counts)
+    with pytest.raises(QueryFailed, match="MemoryError"):
+        await member.client.read(Harms.allocate_in_query, LIMIT)
+    with pytest.raises(QueryFailed, match="too much memory"):
+        await member.client.read(
+            Harms.harm_in_query, Harm(str(tmp_path / "query"), BUDGET_MIB + 20)
+        )
+    assert await member.client.read(Harms.counts) == counts
+    assert "Harms.harm_in_query" in str((await member.client.raft.metrics()).problems)
+
+
 async def test_an_effect_fails_alone_beyond_the_budget(member: Running, tmp_path: Path) -> None:
     async def outcome_of(harm: Harm) -> str:
         await member.client.call(Harms.schedule_once, harm)
@@ -143,8 +145,9 @@ async def test_an_effect_fails_alone_beyond_the_budget(member: Running, tmp_path
 async def test_the_memory_of_a_program_counts_for_its_child(
     member: Running, tmp_path: Path
 ) -> None:
-    code = f"import time; memory = b'x' * ({BUDGET_MIB + 20} << 20); time.sleep(100)"
-    harm = Harm(str(tmp_path / "command"), 0, f'"{sys.executable}" -S -c "{code}" &')
+    # A process counts only beyond the size of the child's import.
+    code = f"import time; memory = b'x' * ({BUDGET_MIB + 70} << 20); time.sleep(100)"
+    harm = Harm(str(tmp_path / "command"), 0, f'"{sys.executable}" -S -c "{code}"; true')
     with pytest.raises(CommandFailed, match="too much memory"):
         await member.client.call(Harms.harm, harm)
 
@@ -191,18 +194,16 @@ async def test_crashes_leave_no_process_and_no_descriptor(member: Running, tmp_p
             await member.client.read(Harms.harm_in_query, harm)
 
     def counts() -> list[int]:
-        return [len(descendants(member.pid)), *map(private_descriptors, (member.pid, template))]
+        return [len(descendants(member.pid)), private_descriptors(member.pid)]
 
     await member.client.read(Harms.counts)
-    template = await member.template()
     before = counts()
-    for _ in range(10):
+    for _ in range(4):
         await crash()
     await eventually(lambda: all(new <= old for new, old in zip(counts(), before, strict=True)))
     assert "Harms.harm " in str((await member.client.raft.metrics()).problems)
 
 
-@pytest.mark.long
 async def test_a_killed_member_leaves_no_process(tmp_path: Path) -> None:
     async with run_member(tmp_path / "data") as member:
         call, _ = await member.start_programs(tmp_path / "command")

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
-import signal
 from pathlib import Path
 
 import pytest
@@ -15,7 +13,6 @@ from tests.objects.server.member import STABLE_LEADER
 from tests.objects.server.resources.harms import Harm, Harms
 from tests.support.process_tree import (
     TIMEOUT,
-    children,
     descendants,
     eventually,
     is_alive,
@@ -29,28 +26,15 @@ pytestmark = [pytest.mark.real, pytest.mark.slow, pytest.mark.timeout(300), need
 KINDS = ("effect", "query", "command")
 
 
-async def kill_template(cluster: ThreeProcesses[Harms], leader: int, pids: list[int]) -> None:
-    (template,) = children(cluster.processes[leader].pid)
-    os.kill(template, signal.SIGKILL)
-    await eventually(lambda: not any(map(is_alive, pids)))
-    await wait_for_other_leader(cluster, leader)
-
-
-async def rebuild_store(cluster: ThreeProcesses[Harms], leader: int, _: list[int]) -> None:
+async def rebuild_store(cluster: ThreeProcesses[Harms], leader: int) -> None:
     records = cluster.directories[leader] / "records"
     await asyncio.to_thread(shutil.rmtree, records)
     await eventually(lambda: records.exists() and any(records.iterdir()))
 
 
-async def change_leader(cluster: ThreeProcesses[Harms], leader: int, _: list[int]) -> None:
+async def change_leader(cluster: ThreeProcesses[Harms], leader: int) -> None:
     other = cluster.ids[(leader + 1) % len(MEMBERS)]
     await cluster.client.raft.transfer_leader(other, timeout=TIMEOUT)
-
-
-async def wait_for_other_leader(cluster: ThreeProcesses[Harms], leader: int) -> None:
-    async with asyncio.timeout(TIMEOUT):
-        while (await cluster.client.raft.metrics()).leader_id == cluster.ids[leader]:  # noqa: ASYNC110 - no event
-            await asyncio.sleep(0.02)
 
 
 def deleted_records(pid: int) -> list[str]:
@@ -63,18 +47,17 @@ def deleted_records(pid: int) -> list[str]:
 
 
 def has_leak(pid: int, descriptors: int) -> bool:
-    """Return True unless the member has only its template, its children and their descriptors.
+    """Return True unless the member has only its children and their descriptors.
 
     Args:
-        descriptors: those of the member with one child.
+        descriptors: those of the member with two children.
     """
-    templates = children(pid)
-    if len(templates) != 1 or not all(map(is_alive, descendants(pid))):
+    if not all(map(is_alive, descendants(pid))):
         return True
-    # There is one child for commands, and at most one idle child for queries and for the effect.
-    count = len(children(templates[0]))
-    # Each child needs three sockets and one shared file.
-    return count > 3 or private_descriptors(pid) > descriptors + 4 * (count - 1)
+    # Beside the child for commands and the spare, one can be idle for queries and one for effects.
+    count = len(descendants(pid))
+    # Each child needs two descriptors each for its socket, its pipe and its shared file.
+    return count > 4 or private_descriptors(pid) > descriptors + 6 * (count - 2)
 
 
 async def test_each_call_has_one_right_result_and_nothing_is_left(tmp_path: Path) -> None:
@@ -88,8 +71,7 @@ async def test_each_call_has_one_right_result_and_nothing_is_left(tmp_path: Path
         await eventually(lambda: all(len(descendants(pid)) == 2 for pid in members))
         descriptors = max(map(private_descriptors, members))
 
-        # A leader that has just handed over its role would not do that again at once.
-        for count, event in enumerate((kill_template, change_leader, rebuild_store), 1):
+        for count, event in enumerate((change_leader, rebuild_store), 1):
             await eventually(lambda: all(len(descendants(pid)) >= 2 for pid in members))
             leader = await cluster.leader()
             (directory := tmp_path / event.__name__).mkdir()
@@ -102,7 +84,7 @@ async def test_each_call_has_one_right_result_and_nothing_is_left(tmp_path: Path
             assert len({*pids}) == 3
             assert {*pids} <= {*descendants(cluster.processes[leader].pid)}
 
-            await event(cluster, leader, pids)
+            await event(cluster, leader)
             (directory / "end").touch()
             assert (await read, await call) == (7, count)
             async with asyncio.timeout(TIMEOUT):
@@ -110,6 +92,6 @@ async def test_each_call_has_one_right_result_and_nothing_is_left(tmp_path: Path
                     await asyncio.sleep(0.05)
             assert await client.read(Harms.counts) == (count, count)
 
-        assert await cluster.agreed(Harms.counts) == (3, 3)
+        assert await cluster.agreed(Harms.counts) == (2, 2)
         await eventually(lambda: not any(has_leak(pid, descriptors) for pid in members))
         await eventually(lambda: not any(map(deleted_records, members)))

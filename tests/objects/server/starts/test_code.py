@@ -10,7 +10,7 @@ import pytest
 
 from raftify import ConfigError, State
 from raftify.concurrency.processes.subprocesses import class_reference, load_class
-from raftify.objects.server.code import digests_of, load_same_class
+from raftify.objects.server.code import load_same_class, shapes_of
 from raftify.objects.state.definition import definition_of
 from tests.objects.server import hazards
 from tests.objects.server.hazards import Hazards
@@ -24,16 +24,12 @@ pytestmark = [pytest.mark.real, needs_proc]
 SOURCE = Path(hazards.__file__).read_text()
 
 
-@pytest.mark.parametrize(
-    ("old", "new", "part"),
-    [("count: int = 0", "count: float = 0", "shape"), ("+= 1\n", "+= 2\n", "command add")],
-)
-def test_the_template_refuses_another_class(old: str, new: str, part: str) -> None:
+def test_a_child_refuses_another_class() -> None:
     names: dict[str, Any] = {"__name__": hazards.__name__}
-    exec(SOURCE.replace(old, new), names)
-    digests = digests_of(definition_of(names["Hazards"]))
-    with pytest.raises(ConfigError, match=f"{part}.* differs"):
-        load_same_class(class_reference(Hazards), digests, {})
+    exec(SOURCE.replace("count: int = 0", "count: float = 0"), names)
+    shapes = shapes_of(definition_of(names["Hazards"]))
+    with pytest.raises(ConfigError, match=r"shape.* differs"):
+        load_same_class(class_reference(Hazards), shapes)
 
 
 def test_a_local_class_is_refused(tmp_path: Path) -> None:
@@ -94,16 +90,6 @@ def test_a_script_without_a_usual_main_guard_is_not_run_again(
 
 
 @pytest.mark.slow
-async def test_a_module_that_starts_its_node_is_refused(tmp_path: Path) -> None:
-    (tmp_path / "eager.py").write_text(SOURCE.replace('__name__ == "__main__"', "True"))
-    async with program(
-        "-c", "import eager", free_address(), "data", "child", cwd=tmp_path
-    ) as member:
-        await read_until(member, "cannot import Hazards: ConfigError: its module starts a node")
-    assert not (tmp_path / "data").exists()
-
-
-@pytest.mark.slow
 async def test_a_restart_ends_a_frozen_thread_and_a_child_ends_with_its_member(
     tmp_path: Path,
 ) -> None:
@@ -114,6 +100,6 @@ async def test_a_restart_ends_a_frozen_thread_and_a_child_ends_with_its_member(
         async with program(hazards.__file__, address, "data", runner, cwd=tmp_path) as member:
             assert f"count {count}\n" in await read_until(member, "frozen ")
             pid, parent = map(int, (await read_until(member, "\n")).split())
-            assert (pid == member.pid) == (runner == "thread")
+            assert member.pid == (pid if runner == "thread" else parent)
             member.kill()
-            await wait_for_exit([pid] if runner == "thread" else [pid, parent], timeout=10)
+            await wait_for_exit([pid], timeout=10)

@@ -1,4 +1,4 @@
-"""A `child_setup` that is slow, hangs or crashes."""
+"""A function of `--setup` that is slow, hangs or crashes."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ from pathlib import Path
 import pytest
 
 from raftify import Node, State, command, query
-from raftify.errors import CodeUnavailable
-from raftify.objects.server import template
+from raftify.objects.server import children
 from raftify.objects.server.node import ServedNode
 from tests.support.ports import free_address
+from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
+from tests.support.simulation import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.real]
 
@@ -67,10 +68,10 @@ async def test_a_query_leaves_a_starting_child_for_a_free_one(
     node: Node[Gate], tmp_path: Path
 ) -> None:
     async with asyncio.timeout(40):
+        (tmp_path / "hang").touch()
         slow = asyncio.create_task(node.with_options(timeout=40).read(Gate.wait, str(tmp_path)))
         await appearance_of(tmp_path / "waiting")
-        (tmp_path / "hang").touch()
-        healthy = asyncio.create_task(node.read(Gate.pid))
+        healthy = asyncio.create_task(node.with_options(timeout=40).read(Gate.pid))
         await appearance_of(tmp_path / "hanging")
         (tmp_path / "open").touch()
         assert await healthy == await slow == await node.read(Gate.pid)
@@ -80,16 +81,24 @@ async def test_a_setup_that_hangs_or_crashes_is_named(
     node: Node[Gate],
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(template, "_SETUP_TIMEOUT", 1.5)
-    monkeypatch.setattr(template, "_STALLED_SETUP_SECONDS", 1.25)
-    monkeypatch.setattr("raftify.objects.server.queries._FORK_DELAY", 0)
+    replica = node.raft.state_machine()
+    limits = list[asyncio.Timeout]()
+    timeout = asyncio.timeout
+
+    def record(seconds: float) -> asyncio.Timeout:
+        limit = timeout(seconds)
+        if seconds == children._START_TIMEOUT:
+            limits.append(limit)
+        return limit
+
+    monkeypatch.setattr(asyncio, "timeout", record)
     (tmp_path / "hang").touch()
-    with pytest.raises(CodeUnavailable, match=r"set_up has not returned .*at test_setup.py"):
-        await node.with_options(timeout=40).read(Gate.pid)
-    records = [*caplog.get_records("setup"), *caplog.records]
-    assert sum("set_up takes more than 1 s" in each.getMessage() for each in records) == 1
+    pid = await node.read(Gate.pid)  # it takes the spare
+    await appearance_of(tmp_path / "hanging")
     (tmp_path / "crash").touch()
-    with pytest.raises(CodeUnavailable, match="set_up has ended with the exit code 3"):
-        await node.with_options(timeout=40).read(Gate.pid)
+    limits[0].reschedule(0)
+    await until(lambda: "within 120 s (at test_setup.py" in str(replica.problems), 40)
+    assert not replica.can_lead
+    await until(lambda: "the exit code 3" in str(replica.problems), 40)
+    assert await node.read(Gate.pid) == pid
