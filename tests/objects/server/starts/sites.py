@@ -61,11 +61,11 @@ class Site:
             file.write_text(text)
 
     def _unused(self, mark: str) -> Iterator[int]:
-        """Yield the children that have left the file `mark`, and have not mapped a position."""
+        """Yield the children that have left the file `mark`, and have no shared mapping yet."""
         for member in self.members.values():
             for pid in children(member.pid):
                 with suppress(OSError):
-                    is_unused = "memfd:raftify" not in Path(f"/proc/{pid}/maps").read_text()
+                    is_unused = " rw-s " not in Path(f"/proc/{pid}/maps").read_text()
                     if is_unused and is_alive(pid) and (self.directory / f"{mark}-{pid}").exists():
                         yield pid
 
