@@ -16,6 +16,8 @@ from tests.robustness.bugs.state import EFFECT_TIMEOUT, TIMERS, Shop
 
 #: The number of concurrent calls of a query with a bug.
 _READERS = 4
+#: Their timeout in seconds. Before its time limit, each can wait for the imports of the others.
+_READER_TIMEOUT = 30
 #: Seconds between `jobs pause` and `jobs resume`. The latter also ends the leader's backoff, so the
 #: timers that hang are the oldest due ones again. The healthy jobs must catch up before that.
 _OPERATOR_PAUSE = 3
@@ -42,7 +44,7 @@ async def _keep_reading(query: Callable[[Shop, int], object], cluster: Cluster, 
     async def read(number: int) -> None:
         while time.time() < end:
             with suppress(QueryFailed):
-                await cluster.reader.read(query, number)
+                await cluster.reader.with_options(timeout=_READER_TIMEOUT).read(query, number)
 
     # After an error, the other readers must end, too. They would disturb the next bug.
     readers = [asyncio.create_task(read(number)) for number in range(_READERS)]
