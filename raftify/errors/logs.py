@@ -1,4 +1,4 @@
-"""The log of a process that raftify owns: `raftify-cli serve`.
+"""The log of a process that raftify owns: `raftify-cli serve`, `work`, and each of their children.
 
 The log goes to standard error, as text or as JSON lines. A lasting fault could fill it with one
 warning. So an equal warning is logged at most three times in a minute, and its next line after that
@@ -22,6 +22,8 @@ _REPEAT_SECONDS: Final = 60.0
 #: The number of different warnings that are counted. The least recent one is forgotten first.
 _MAX_WARNINGS: Final = 256
 _DURATION: Final = re.compile(r"[\d.]+ m?s\b")
+#: No configuration names this logger, so it shows whether all existing loggers were disabled.
+_UNUSED_LOGGER: Final = logging.getLogger("raftify-unused")
 
 
 @dataclass(slots=True)
@@ -95,14 +97,10 @@ def logs_json() -> bool:
     return any(isinstance(h, _Handler) and h.as_json for h in logging.getLogger().handlers)
 
 
-#: No configuration names this logger, so it shows whether all existing loggers were disabled.
-_UNUSED_LOGGER = logging.getLogger("raftify-unused")
-
-
 def enable_loggers() -> None:
     """Undo the default of `dictConfig` and `fileConfig`, which disable all existing loggers.
 
-    `serve` has imported raftify and the class before, so both would log nothing.
+    This process has imported raftify and the class before, so both would log nothing.
     """
     if _UNUSED_LOGGER.disabled:  # otherwise, a logger is disabled on purpose
         for logger in [*logging.root.manager.loggerDict.values()]:

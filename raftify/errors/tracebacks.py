@@ -24,8 +24,6 @@ from raftify.errors.text import short_line
 
 #: A longer stack loses its middle. Sentry drops a stack with more than 100 frames completely.
 _MAX_FRAMES: Final = 80
-#: The limit for one exception together with its causes and the members of its groups.
-_MAX_ERRORS: Final = 32
 _MAX_CHARACTERS: Final = 4000
 #: A text with a place is cut to these bytes, so that the place fits into the error of a job.
 _TEXT_BYTES: Final = 900
@@ -84,10 +82,12 @@ def parse_stack(text: str) -> list[Frame]:
     """Return the stack in the output of `faulthandler` or `traceback.format_exc`.
 
     Of several threads, it selects the current one, unless only another one is in the user's code.
+    The threads without a frame of raftify come last, because libraries have started them.
     """
     stacks = []
     blocks = text.split("\n\n")
-    for block in sorted(blocks, key=lambda block: "Current thread" not in block):
+    blocks.sort(key=lambda text: (_RAFTIFY not in text, "Current thread" not in text))
+    for block in blocks:
         frames = [
             Frame(_unescape(file), int(line), _unescape(function))
             for file, line, function in _FRAME_LINE.findall(block)
@@ -191,15 +191,12 @@ def linked_errors(error: BaseException) -> list[BaseException]:
     found = {id(error): error}
     errors = [error]
     for each in errors:
-        for linked in (each.__cause__, each.__context__, *_members_of(each)):
+        members = each.exceptions if isinstance(each, BaseExceptionGroup) else ()
+        for linked in (each.__cause__, each.__context__, *members):
             if linked is not None and id(linked) not in found:
                 found[id(linked)] = linked
                 errors.append(linked)
     return errors
-
-
-def _members_of(error: BaseException) -> tuple[BaseException, ...]:
-    return error.exceptions if isinstance(error, BaseExceptionGroup) else ()
 
 
 def place_of(error: BaseException, function: Callable[..., object] | None = None) -> str:

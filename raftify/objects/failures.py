@@ -8,14 +8,13 @@ failure is logged once a minute, and that record has the number of the omitted o
 For example, `Shop.buy` raises KeyError at line 12 for 500 calls, and once at line 20. The log gets
 two records. If line 12 fails again after a minute, its record says that 499 were not logged.
 
-`log_failure` is for an exception, and `log_stack` for code that hangs or has crashed. A child
-process passes its failures on to the member (`objects/server/logs.py`), so the limit also holds
-when children are replaced.
+`log_failure` is for an exception, and `log_stack` for code that hangs or has crashed. Each
+process counts for itself. A child process logs its own exceptions, and its parent logs its crash.
 
 Invariants:
 
 - The frames of a record have no variables. They would show the stored data and the arguments of
-  callers to an error tracker, and a child process could not provide them.
+  callers to an error tracker.
 - A caller learns only the name of the file and the line. The directories and the stack of the
   member stay in its log.
 - The counts need a limited amount of memory. The least recent failure is forgotten first.
@@ -80,33 +79,30 @@ class _Count:
 
 
 class Repetitions:
-    """Counts equal failures, and decides when the next record is due.
+    """Counts equal failures, and decides when the next record is due."""
 
-    Args:
-        interval: seconds between two records of an equal failure.
-    """
-
-    def __init__(
-        self, interval: float = _INTERVAL, clock: Callable[[], float] = time.monotonic
-    ) -> None:
-        self._interval = interval
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
         self._clock = clock
         self._counts: dict[Failure, _Count] = {}
         self._lock = threading.Lock()
 
-    def add(self, failure: Failure, count: int = 1) -> int:
-        """Count `count` occurrences. If a record is due, return all since the last one, else 0."""
+    def add(self, failure: Failure) -> int:
+        """Count an occurrence. If a record is due, return all since the last one, else 0."""
         now = self._clock()
         with self._lock:
             entry = self._counts.pop(failure, None) or _Count(now)
             self._counts[failure] = entry
             if len(self._counts) > _MAX_FAILURES:
                 del self._counts[next(iter(self._counts))]
-            entry.count += count
+            entry.count += 1
             if now < entry.next_time:
                 return 0
-            self._counts[failure] = _Count(now + self._interval)
+            self._counts[failure] = _Count(now + _INTERVAL)
         return entry.count
+
+
+#: The failures of this process.
+_repetitions = Repetitions()
 
 
 def describe_omitted(count: int) -> str:
@@ -114,31 +110,7 @@ def describe_omitted(count: int) -> str:
     return f" ({count - 1} repetitions were not logged)" if count > 1 else ""
 
 
-class FailureLog:
-    """Limits the records of equal failures.
-
-    Args:
-        write: gets a failure, its message, its exception, and the number of its occurrences since
-            its last record, including this one.
-        interval: seconds between two records of an equal failure.
-    """
-
-    def __init__(
-        self,
-        write: Callable[[Failure, str, BaseException, int], None],
-        interval: float = _INTERVAL,
-        clock: Callable[[], float] = time.monotonic,
-    ) -> None:
-        self._write = write
-        self._repetitions = Repetitions(interval, clock)
-
-    def add(self, failure: Failure, message: str, error: BaseException, count: int = 1) -> None:
-        """Count `count` occurrences of `failure`, and write a record if one is due."""
-        if total := self._repetitions.add(failure, count):
-            self._write(failure, message, error, total)
-
-
-def write_record(failure: Failure, message: str, error: BaseException, count: int) -> None:
+def _write_record(failure: Failure, message: str, error: BaseException, count: int) -> None:
     """Log one error. Its file, line and function are those of the user's code."""
     if not _LOGGER.isEnabledFor(logging.ERROR):
         return
@@ -162,12 +134,6 @@ def write_record(failure: Failure, message: str, error: BaseException, count: in
     finally:
         for each, original in originals:
             each.with_traceback(original)
-
-
-class Failures:
-    """Holds the `FailureLog` of this process. A child process replaces it."""
-
-    log = FailureLog(write_record)
 
 
 def log_failure(
@@ -196,8 +162,10 @@ def log_failure(
     if frame is None and (frame := definition_frame(function)):
         place = (*place, frame)
         error.with_traceback(build_traceback([frame, *stack]))
+    failure = Failure(label, kind, place)
     try:
-        Failures.log.add(Failure(label, kind, place), message, error)
+        if count := _repetitions.add(failure):
+            _write_record(failure, message, error, count)
     finally:
         error.with_traceback(original)
     return format_place(frame)

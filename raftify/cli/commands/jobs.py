@@ -22,7 +22,7 @@ _WORK_TIMEOUT: Final = 10.0
 _WORK_EPILOG: Final = """\
 exit codes:
   0  stopped by SIGTERM or Ctrl-C
-  1  the cluster rejects this client
+  1  the cluster rejects this client, or a child process cannot start
   2  invalid arguments or settings
 """
 

@@ -2,6 +2,7 @@
 
 Each signal cancels the worker once. So the first one begins the time of `--grace`, and the second
 one ends it. If no child can start, the worker stops in the same way, but with the exit code 1.
+On Windows, the jobs run in this process, as with `Client.work`.
 """
 
 from __future__ import annotations
@@ -12,25 +13,30 @@ import faulthandler
 import logging
 import signal
 import sys
-from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from raftify.cli.options import client_config
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.concurrency.lifespan import handle_signal
+from raftify.concurrency.tasks import run_shielded
 from raftify.errors import CodeUnavailable, ConfigError
 from raftify.objects.api.client import Client
 from raftify.objects.api.worker import EffectWorker, WorkerLink, checked_effects
 from raftify.objects.server.children import Children
 from raftify.objects.server.code import ClassCode
+from raftify.objects.server.effects import WorkerEffects
 from raftify.objects.state.jobs.effects import EFFECTS, EffectFunction
-from raftify.raft.wire.problem import Problem
 
 
 def run_worker(
-    state: Any, named: Sequence[object], setup: Any, arguments: argparse.Namespace
+    state: Any,
+    named: Sequence[object],
+    setup: Callable[[], object] | None,
+    arguments: argparse.Namespace,
 ) -> None:
     """Run the jobs of the `named` effects, or without any of all effects for workers."""
     config = client_config(arguments)
@@ -54,7 +60,7 @@ def run_worker(
 async def _work(
     client: Client[Any],
     effects: list[EffectFunction[..., Any, Any]],
-    setup: Any,
+    setup: Callable[[], object] | None,
     arguments: argparse.Namespace,
 ) -> None:
     logger = logging.getLogger("raftify")
@@ -66,26 +72,35 @@ async def _work(
             logger.info("the worker stops; its jobs have %g s to end", arguments.grace)
         task.cancel()
 
-    def stop_for(problem: Problem) -> None:
-        if problem.text and not task.cancelling():
-            problems.append(problem.text)
-            stop()
-
-    problems: list[str] = []
     for number in (signal.SIGINT, signal.SIGTERM):
         handle_signal(number, stop)
-    async with client, AsyncExitStack() as stack:
-        children = None
-        if sys.platform != "win32":
-            modules = [each._function.__module__ for each in effects]
-            children = Children(ClassCode(client._definition, setup, modules), None, stop_for)
-            stack.push_async_callback(children.close)
-            await children.start()
+    async with client:
         logger.info("the worker connects to %s", ", ".join(arguments.addresses))
         caller = client.with_options(timeout=arguments.timeout)
-        link = WorkerLink(caller._request, caller._stream, caller._has_ended, caller._seconds)
-        times = arguments.ttl, arguments.grace
-        with suppress(asyncio.CancelledError):
-            await EffectWorker(client._definition, link, effects, *times, children).run()
-    if problems:
-        raise CodeUnavailable(problems[0])
+        if sys.platform == "win32":  # the children need the signals and the limits of POSIX
+            await caller.work(*effects, ttl=arguments.ttl, grace=arguments.grace)
+        else:
+            modules = [each._function.__module__ for each in effects]
+            code = ClassCode(client._definition, setup, modules)
+            await _work_in_children(code, caller._worker_link(), effects, arguments)
+
+
+async def _work_in_children(
+    code: ClassCode,
+    link: WorkerLink,
+    effects: list[EffectFunction[..., Any, Any]],
+    arguments: argparse.Namespace,
+) -> None:
+    # A worker has no status for problems. It raises when it needs a child that cannot start.
+    children = Children(code, None, lambda _: None)
+    runner = partial(WorkerEffects, children)
+    worker = EffectWorker(code.definition, link, effects, arguments.ttl, arguments.grace, runner)
+    try:
+        try:
+            await children.start()
+        except (ConfigError, OSError) as error:
+            # The import has worked in this process, so a restart can help.
+            raise CodeUnavailable(str(error)) from error
+        await worker.run()
+    finally:
+        await run_shielded(children.close())

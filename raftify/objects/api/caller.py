@@ -482,13 +482,18 @@ class StateCaller(Generic[S]):
 
         Raises:
             ConfigError: an argument is invalid.
+            CodeUnavailable: calls that hang after their timeout have taken all places of an effect
+                for 10 s. Restart the process, or use `raftify-cli work`, which ends such calls.
             PermissionDenied: the client is read-only.
             PeerRejected: the secret or the certificate is wrong, or the members run another class.
             NodeStopped, TransportError: the node is not running, or the client is closed.
         """
-        self._connected()
-        link = WorkerLink(self._request, self._stream, self._has_ended, self._seconds)
+        link = self._worker_link()
         await EffectWorker(self._definition, link, (effect, *effects), ttl, grace).run()
+
+    def _worker_link(self) -> WorkerLink:
+        self._connected()
+        return WorkerLink(self._request, self._stream, self._has_ended, self._seconds)
 
     async def _request(self, data: bytes, timeout: float) -> bytes:
         """Send a request without a session to the leader."""

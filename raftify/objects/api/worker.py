@@ -1,9 +1,13 @@
-"""EffectWorker: runs the jobs of effects with `workers=True` in this process, for `work`.
+"""EffectWorker: runs the jobs of effects with `workers=True`, for `work`.
 
 For each effect, a loop takes as many jobs as the effect's `concurrency` allows. If it finds none,
 it waits for the signal of a member (`jobs/workers/due_jobs.py`). Each taken job gets a task. That
-task has the function called by `EffectRuns`, as on a leader, renews the job's lease, and reports
-the outcome. All requests are repeated until they succeed, so a worker outlasts an outage.
+task has the function called by a `WorkerRunner`, renews the job's lease, and reports the outcome.
+All requests are repeated until they succeed, so a worker outlasts an outage.
+
+`Client.work` runs the functions in this process, and `raftify-cli work` passes a runner with child
+processes. If hung threads take all places of an effect, or no child can start, only a restart of
+the process helps. The worker then stops as after a cancellation, and raises CodeUnavailable.
 
 If the leader answers that this worker has lost a job, a coroutine is cancelled. A thread continues,
 and its result still counts unless another worker has taken the job. For example, a function keeps
@@ -28,17 +32,18 @@ import logging
 import os
 import secrets
 import socket
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import MsgspecError, msgpack
 
 from raftify.concurrency.tasks import BackgroundTasks, run_shielded, settle
 from raftify.concurrency.threads import ThreadWorker
 from raftify.errors import (
+    CodeUnavailable,
     ConfigError,
     MalformedMessage,
     OutcomeUnknown,
@@ -51,7 +56,7 @@ from raftify.errors import (
 from raftify.errors.arguments import MAX_SECONDS, short_repr
 from raftify.errors.text import line_logger, short_line
 from raftify.objects.failures import Failure, Repetitions, describe_omitted
-from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRuns, is_async
+from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRunner, EffectRuns, is_async
 from raftify.objects.jobs.steps import EndEffect
 from raftify.objects.jobs.workers.due_jobs import due_jobs_request
 from raftify.objects.jobs.workers.leases import is_suspect
@@ -72,8 +77,6 @@ from raftify.objects.jobs.workers.requests import (
     WorkAnswer,
     encode_work_request,
 )
-from raftify.objects.server.children import Children
-from raftify.objects.server.effects import ChildEffects
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EffectFunction
@@ -101,11 +104,12 @@ _UNREAD_SECONDS: Final = 10.0
 _RETURN_TIMEOUT: Final = 5.0
 #: Seconds for which a stop waits for the cancelled coroutines.
 _END_TIMEOUT: Final = 1.0
-#: Seconds after which a worker warns if calls whose attempts have ended still take all its places.
+#: Seconds after which a worker stops if calls whose attempts have ended still take all its places.
 _STUCK_SECONDS: Final = 10.0
 _STUCK: Final = (
-    "its calls still run after the end of their attempts, and take all places of its "
-    "`concurrency`: restart this process, and give each blocking call in the effect a timeout"
+    "calls of the effect {} still run after the end of their attempts, and take all places of its "
+    "`concurrency`: restart this process. Give each blocking call in the effect a timeout, or use "
+    "`raftify-cli work`, which ends such a call"
 )
 #: A repetition cannot help after these errors, so they end the worker.
 _FINAL_ERRORS: Final = (ConfigError, PeerRejected, PermissionDenied)
@@ -128,6 +132,42 @@ class WorkerLink(NamedTuple):
     timeout: float
 
 
+class WorkerRunner(EffectRunner, Protocol):
+    """Runs the attempts of one effect for a worker.
+
+    Attributes:
+        ends_hung_calls: each call ends soon after its timeout, whatever its code does.
+    """
+
+    ends_hung_calls: bool
+
+    @property
+    def calls(self) -> Collection[tuple[str, int]]:
+        """The key of the job and the number of the attempt, for each call that has not ended."""
+
+    async def reserve(self) -> None:
+        """Wait until a job could begin at once, and keep it so. Raise CodeUnavailable otherwise."""
+
+    def release(self) -> None:
+        """Undo all calls of `reserve`, because no further job is due."""
+
+
+class _LocalRunner(EffectRuns):
+    """Implements `WorkerRunner` in this process."""
+
+    ends_hung_calls = False
+
+    def __init__(self, definition: Definition, background: BackgroundTasks) -> None:
+        create_thread = partial(ThreadWorker, EFFECT_THREAD, computes=False)
+        super().__init__(definition, create_thread, background)
+
+    async def reserve(self) -> None:
+        """A thread or a task starts at once."""
+
+    def release(self) -> None:
+        """Nothing is reserved."""
+
+
 @dataclass(frozen=True, slots=True)
 class _TakenJob:
     """An attempt that this worker has begun at the time `start` of the event loop."""
@@ -146,9 +186,7 @@ class _TakenJob:
 class _EffectPlaces:
     """The jobs of one effect in this worker."""
 
-    def __init__(
-        self, effect: EffectFunction[..., Any, Any], runs: EffectRuns | ChildEffects
-    ) -> None:
+    def __init__(self, effect: EffectFunction[..., Any, Any], runs: WorkerRunner) -> None:
         self.effect = effect
         self.runs = runs
         #: The jobs whose outcome is not reported yet, by their tasks.
@@ -161,6 +199,18 @@ class _EffectPlaces:
         """Return how many further jobs the `concurrency` of the effect allows."""
         taken = {(each.job.key, each.job.attempts) for each in self.taken.values()}
         return self.effect._limits.concurrency - len(taken.union(self.runs.calls))
+
+    async def reserve(self) -> None:
+        """Wait until a further job could begin at once, or raise CodeUnavailable."""
+        while self.count_free() <= 0:
+            self.freed.clear()
+            will_be_freed = self.taken or self.runs.ends_hung_calls
+            try:
+                async with asyncio.timeout(None if will_be_freed else _STUCK_SECONDS):
+                    await self.freed.wait()
+            except TimeoutError:
+                raise CodeUnavailable(_STUCK.format(self.effect.name)) from None
+        await self.runs.reserve()
 
     def remove(self, task: asyncio.Task[None]) -> None:
         del self.taken[task]
@@ -215,7 +265,7 @@ class EffectWorker:
         effects: Sequence[object],
         ttl: float,
         grace: float,
-        children: Children | None = None,
+        create_runner: Callable[[Definition, BackgroundTasks], WorkerRunner] = _LocalRunner,
     ) -> None:
         self._definition = definition
         self._link = link
@@ -224,14 +274,8 @@ class EffectWorker:
         self._name = short_line(f"{socket.gethostname():.80}:{os.getpid()}", MAX_WORKER_NAME)
         self._loop = asyncio.get_running_loop()
         self._calls = BackgroundTasks(_LOGGER)
-        create_thread = partial(ThreadWorker, EFFECT_THREAD, computes=False)
         self._effects = [
-            _EffectPlaces(
-                effect,
-                EffectRuns(definition, create_thread, self._calls)
-                if children is None
-                else ChildEffects(children, definition, lambda _: None, self._calls),
-            )
+            _EffectPlaces(effect, create_runner(definition, self._calls))
             for effect in checked_effects(effects)
         ]
         #: The requests for jobs and the attempts. They can continue after a cancellation.
@@ -242,14 +286,14 @@ class EffectWorker:
         self._is_stopping = False
         #: Is done when the running functions must end.
         self._interruption: asyncio.Future[None] = self._loop.create_future()
-        #: Gets the first final error of a request.
+        #: Gets the first error that ends the worker.
         self._final_error: asyncio.Future[RaftifyError] = self._loop.create_future()
         self._warnings = Repetitions(clock=self._loop.time)
         #: The effects without an answer of the leader since the start, or since a warning about it.
         self._unanswered = {places.effect.name for places in self._effects}
 
     async def run(self) -> None:
-        """Run jobs until this call is cancelled, or a request has a final error."""
+        """Run jobs until this call is cancelled, or until a final error."""
         loops = [
             asyncio.create_task(self._take_jobs(places), name="raftify-worker")
             for places in self._effects
@@ -261,7 +305,7 @@ class EffectWorker:
                 if each.done():
                     each.result()  # raises an unexpected exception
             raise self._final_error.result()
-        except asyncio.CancelledError:
+        except (asyncio.CancelledError, CodeUnavailable):
             self._is_stopping = True
             for each in loops:
                 each.cancel()
@@ -299,7 +343,7 @@ class EffectWorker:
                 group = await self._take_while_due(places)
                 await self._take_after_signals(places, group)
             except RaftifyError as error:
-                if self._note_if_final(error):
+                if self._note_if_final(error) or self._final_error.done():
                     return
                 if self._warn(name, "cannot take jobs, and tries again", error):
                     self._unanswered.add(name)
@@ -320,12 +364,21 @@ class EffectWorker:
 
     async def _take_while_due(self, places: _EffectPlaces) -> bytes:
         """Take jobs for each free place, until the leader has none. Return `Taken.group`."""
+        try:
+            return await self._search(places)
+        finally:
+            places.runs.release()
+
+    async def _search(self, places: _EffectPlaces) -> bytes:
         start = FRONT
         skipped = 0
         return_at = self._loop.time() + _FRONT_SECONDS
         while True:
-            await self._wait_for_place(places)
-            await places.runs.prepare(places.effect.name)
+            try:
+                await places.reserve()
+            except CodeUnavailable as error:  # the same error from the leader is not final
+                self._end_with(error)
+                raise
             token = secrets.token_bytes(TOKEN_BYTES)
             taking = asyncio.create_task(self._take(places, token, start), name="raftify-take-jobs")
             self._keep(taking)
@@ -349,16 +402,6 @@ class EffectWorker:
                 start = FRONT
                 skipped = 0
                 return_at = self._loop.time() + _FRONT_SECONDS
-
-    async def _wait_for_place(self, places: _EffectPlaces) -> None:
-        """Wait until `concurrency` allows a further job. Warn if only ended attempts prevent it."""
-        while places.count_free() <= 0:
-            places.freed.clear()
-            try:
-                async with asyncio.timeout(None if places.taken else _STUCK_SECONDS):
-                    await places.freed.wait()
-            except TimeoutError:
-                self._warn(places.effect.name, "takes no further job", _STUCK)
 
     async def _take(self, places: _EffectPlaces, token: bytes, start: QueueStarts) -> Taken:
         """Send one `TakeJobs`, and start the attempts."""
@@ -497,9 +540,13 @@ class EffectWorker:
     def _note_if_final(self, error: RaftifyError) -> bool:
         """Return True if no repetition can help. `run` then raises the error."""
         is_final = isinstance(error, _FINAL_ERRORS) or self._link.has_ended()
-        if is_final and not self._final_error.done():
-            self._final_error.set_result(error)
+        if is_final:
+            self._end_with(error)
         return is_final
+
+    def _end_with(self, error: RaftifyError) -> None:
+        if not self._final_error.done():
+            self._final_error.set_result(error)
 
     def _warn_about_loss(self, job: JobRecord) -> None:
         self._warn(

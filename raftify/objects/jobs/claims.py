@@ -105,7 +105,6 @@ class Claim(Struct, array_like=True, tag=True):
         prefers_trial: the trial of a backoff goes before the other timers that are due.
         has_threads: this leader runs the jobs in its own process, so they can stop it.
         lacks_spare_voter: a voter is missing, and no majority would remain without this leader.
-        effects: the names of the effects that the member has imported, and runs itself.
     """
 
     busy: dict[str, int] = {}
@@ -115,7 +114,6 @@ class Claim(Struct, array_like=True, tag=True):
     prefers_trial: bool = False
     has_threads: bool = False
     lacks_spare_voter: bool = False
-    effects: set[str] = set()
 
 
 class Claimed(Struct, array_like=True):
@@ -168,7 +166,6 @@ class Claimer:
         self._origin = context._origin
         self._claimed_bytes = 0
         self._held_bytes = 0
-        self._effects: set[str] = set()
         #: The highest number of unfinished attempts among the jobs that run.
         self._running_unfinished = 0
         self._lacks_spare_voter = False
@@ -183,7 +180,6 @@ class Claimer:
         pauses = self._jobs.pauses()
         if pauses.of_all is not None:
             return claimed
-        self._effects = step.effects
         self._attempts.term = step.term
         self._attempts.has_threads = step.has_threads
         self._lacks_spare_voter = step.lacks_spare_voter
@@ -217,7 +213,7 @@ class Claimer:
 
     def _has_function(self, queues: Queues) -> bool:
         if queues.is_effect:
-            return queues.function in EFFECTS or queues.function in self._effects
+            return queues.function in EFFECTS
         return queues.function in self._definition.commands
 
     def _correct_delays(self, claimed: Claimed) -> None:
@@ -336,7 +332,7 @@ class Claimer:
             if taken >= free or self._claimed_bytes > _CLAIM_BYTES or (is_suspect and taken):
                 claimed.next_time = 0.0
                 return
-            if missing := describe_missing(self._definition, job, self._effects):
+            if missing := describe_missing(self._definition, job):
                 if self._held_bytes > _HELD_BYTES:
                     claimed.next_time = 0.0
                     return

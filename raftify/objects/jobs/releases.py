@@ -17,7 +17,6 @@ Invariants:
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container
 from typing import Final
 
 from raftify.objects.state.definition import Definition
@@ -38,17 +37,13 @@ def table_of(definition: Definition, sweep: Sweep) -> Field | None:
     return None
 
 
-def describe_missing(definition: Definition, job: JobRecord, effects: Container[str] = ()) -> str:
-    """Return why this release cannot run `job`, as in "needs the command `remind`", or else "".
-
-    Args:
-        effects: the effects of the member. A child process can lack one that was imported later.
-    """
+def describe_missing(definition: Definition, job: JobRecord) -> str:
+    """Return why this release cannot run `job`, as in "needs the command `remind`", or else ""."""
     sweep = job.sweep
     if job.effect in EFFECTS:
         if problem := EFFECTS[job.effect]._method.describe_stored(job.effect_call):
             return problem
-    elif job.effect and job.effect not in effects:
+    elif job.effect:
         return f"needs the effect `{job.effect}`"
     if sweep is not None and table_of(definition, sweep) is None:
         return f"needs the table `{sweep.table}`"

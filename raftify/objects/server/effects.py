@@ -1,21 +1,20 @@
 """ChildEffects: runs the effects in child processes, which a signal can end at any moment.
 
 In the member, an `async` effect that blocks would stop the heartbeats, a crash would end the
-leader, and a thread that hangs would keep its place of `concurrency` forever. So each
-effect has a child for as long as it has calls. The child then returns to the pool (`children.py`),
-and can serve any effect, so idle effects cost no memory. The child runs
-`EffectRuns.attempt`, as a member with threads does. `effects_main.py` has its program and the
-messages.
+leader, and a thread that hangs would keep its place of `concurrency` forever. So each effect
+borrows a child from a pool (`children.py`) for as long as it has calls. Afterwards that child can
+serve any effect, so idle effects cost no memory. The child runs `EffectRuns.attempt`, as a `Node`
+does. `effects_main.py` has its program. Its *parent* is a member, or `raftify-cli work`.
 
-A child is *retired* after a timeout, and at the end of the leadership. It gets no further job, and
-the member kills it when each of its calls has ended or has exceeded its timeout. So a thread that
-hangs frees its place, and the calls beside it can finish. The child reports a timeout itself. If
-its event loop is blocked, it cannot do that, so the member counts the seconds of each call, too.
+A child is *retired* after a timeout or a cancellation, as at the end of the leadership. It gets no
+further job, and it ends when each of its calls has ended or has exceeded its timeout. So a thread
+that hangs frees its place, and the calls beside it can finish. The child reports a timeout itself.
+If its event loop is blocked, it cannot do that, so the parent counts the seconds of each call, too.
 
 When a child ends, its open attempts end with an `Interruption`. For example, the jobs A, B and C
 are sent to one child. A waits for a response, and B blocks the event loop, so C never begins. After
-the timeouts of A and B, the member kills the child, and logs its stack. C gets its attempt back.
-The member cannot know whether A or B is the cause. So neither has failed, and each runs alone in a
+the timeouts of A and B, the parent kills the child, and logs its stack. C gets its attempt back.
+The parent cannot know whether A or B is the cause. So neither has failed, and each runs alone in a
 new child from then on. There, A succeeds, and B fails.
 
 Invariants:
@@ -63,10 +62,12 @@ _MAX_CHILDREN: Final = 4
 _CHECK_INTERVAL: Final = 0.1
 #: Seconds after a timeout in which the child can report it, and the call can clean up.
 _GRACE_SECONDS: Final = 1.0
-#: Seconds for the cancelled calls to clean up when the member stops.
+#: Seconds for the cancelled calls to clean up when the parent stops.
 _STOP_TIMEOUT: Final = 0.5
 
 _decode_report: Final = msgpack.Decoder(Report).decode
+#: The numbers of the calls. A child serves several effects in turn, and must get no number twice.
+_NUMBERS: Final = count()
 
 
 @dataclass(slots=True, eq=False)
@@ -74,7 +75,7 @@ class _Call:
     """An attempt whose code has not ended.
 
     Attributes:
-        end: gets the step that ends the attempt. It is cancelled at the end of the leadership.
+        end: gets the step that ends the attempt. It is cancelled together with `attempt`.
         seconds: the time since the call has begun. Until then, the time since it was sent.
         has_timed_out: the child has reported the timeout, so its event loop was not blocked.
     """
@@ -95,7 +96,11 @@ class _Call:
 
 
 class ChildEffects:
-    """Implements `EffectRunner` with child processes. Close it before `children`."""
+    """Implements `EffectRunner` with child processes. Close it before `children`.
+
+    Args:
+        warn: shows a problem in the status for some time.
+    """
 
     def __init__(
         self,
@@ -115,7 +120,7 @@ class ChildEffects:
         self._places: defaultdict[tuple[str, bool], asyncio.Semaphore] = defaultdict(
             lambda: asyncio.Semaphore(_MAX_CHILDREN)
         )
-        #: The children that have not ended, with their tasks.
+        #: The children that are borrowed or awaited, with their tasks.
         self._children: dict[_EffectChild, asyncio.Task[None]] = {}
         #: The last shared child of each effect.
         self._shared: dict[str, _EffectChild] = {}
@@ -126,17 +131,6 @@ class ChildEffects:
         if self._pool.problem:
             return Counter({name: limits_of(name).concurrency for name in EFFECTS})
         return self._busy
-
-    @property
-    def calls(self) -> set[tuple[str, int]]:
-        """See `EffectRuns.calls`."""
-        jobs = (call.start.job for child in self._children for call in child._calls.values())
-        return {(job.key, job.attempts) for job in jobs}
-
-    async def prepare(self, effect: str) -> None:
-        """Wait for a child, so that its import does not use up the lease of a worker's job."""
-        if effect not in self._shared or self._shared[effect].is_retired:
-            self._pool.put(await self._pool.take(ChildKind.EFFECTS))
 
     async def attempt(self, job: JobRecord, context: Context) -> EndEffect:
         if missing := missing_code(self._definition, job):
@@ -166,7 +160,7 @@ class ChildEffects:
         self.on_free()
 
     def _child_for(self, job: JobRecord) -> _EffectChild:
-        """Return the shared child of the effect, or start a new child."""
+        """Return the shared child of the effect, or borrow another child."""
         child = self._shared.get(job.effect)
         if child is None or child.is_retired or job.runs_alone:
             places = self._places[job.effect, job.runs_alone]
@@ -186,25 +180,80 @@ class ChildEffects:
             async with places:
                 if child.is_finished or self._is_closed:
                     return
-                process = await self._pool.take(ChildKind.EFFECTS)
+                process = await self._borrow()
                 with ExitStack() as unless_reused:
                     unless_reused.callback(process.close)
                     if child.is_finished or await child.serve(process):
                         unless_reused.pop_all()
-                        self._pool.put(process)
+                        self._give_back(process)
         except CodeUnavailable as error:
             problem = str(error)
         finally:
             del self._children[child]
             child.drop_calls(problem)
 
+    async def _borrow(self) -> Child:
+        return await self._pool.take(ChildKind.EFFECTS)
+
+    def _give_back(self, process: Child) -> None:
+        self._pool.put(process)
+
+
+class WorkerEffects(ChildEffects):
+    """Implements `WorkerRunner` with child processes, for one effect of `raftify-cli work`.
+
+    The leader counts the timeout of a worker's job from the start of its lease, so an import would
+    use up that time. Therefore the effect keeps a child from `reserve` until `release`, which no
+    other effect can borrow. Only a job that runs alone can need a second child.
+    """
+
+    ends_hung_calls = True
+
+    def __init__(
+        self, children: Children, definition: Definition, background: BackgroundTasks
+    ) -> None:
+        super().__init__(children, definition, lambda _: None, background)
+        self._expects_jobs = False
+        self._reserved: Child | None = None
+
+    @property
+    def calls(self) -> set[tuple[str, int]]:
+        return {(job.key, job.attempts) for child in self._children for job in child.jobs}
+
+    async def reserve(self) -> None:
+        if self._pool.problem:
+            raise CodeUnavailable(self._pool.problem)
+        self._expects_jobs = True
+        if all(child.is_retired for child in self._shared.values()):
+            self._give_back(await self._borrow())
+
+    def release(self) -> None:
+        self._expects_jobs = False
+        if self._reserved is not None:
+            self._pool.put(self._reserved)
+            self._reserved = None
+
+    async def _borrow(self) -> Child:
+        process = self._reserved
+        self._reserved = None
+        return process or await super()._borrow()
+
+    def _give_back(self, process: Child) -> None:
+        if self._expects_jobs and self._reserved is None:
+            self._reserved = process
+        else:
+            self._pool.put(process)
+
 
 class _EffectChild:
-    """The calls of one child, also while they wait for its start.
+    """The calls of one effect in one borrowed child, also while they wait for that child.
 
     Args:
         warn: shows a problem in the status for some time.
         free: is called with the effect after the end of each call.
+
+    Attributes:
+        is_retired: this object gets no further job, also because its child is back in the pool.
     """
 
     def __init__(
@@ -218,9 +267,8 @@ class _EffectChild:
         self._timeout = limits_of(effect).timeout
         self._warn = warn
         self._free = free
-        self._numbers = count()
         self._calls: dict[int, _Call] = {}
-        #: The process, from its start until the member has decided to kill it.
+        #: The process, until it returns to the pool or the parent has decided to end it.
         self._process: Child | None = None
         self._has_process = False
         #: The calls with higher numbers have not begun, and never will without a process.
@@ -232,9 +280,13 @@ class _EffectChild:
         """True if the child has no call, and will get none."""
         return self.is_retired and not self._calls
 
+    @property
+    def jobs(self) -> list[JobRecord]:
+        return [call.start.job for call in self._calls.values()]
+
     def add(self, job: JobRecord, context: Context) -> _Call:
         """Send a job to the child, now or after its start."""
-        start = Start.of(next(self._numbers), job, context)
+        start = Start.of(next(_NUMBERS), job, context)
         call = _Call(start, asyncio.get_running_loop().create_future())
         self._calls[start.number] = call
         if self._process is not None:
@@ -251,11 +303,8 @@ class _EffectChild:
         call.end.cancel()
         if self._process is not None:
             self._process.channel.send(Cancel(call.start.number))
-        elif not self._has_process:
-            # The scheduler cancels all attempts together, and only the first one has the code.
-            for waiting in self._calls.values():
-                waiting.end.cancel()
-            self.drop_calls("")
+        elif not self._has_process and self._calls.pop(call.start.number, None):
+            self._free(self._effect)
         self.retire()
 
     def cancel_all(self) -> None:
@@ -272,7 +321,7 @@ class _EffectChild:
             if number > self._last_begun:
                 call.interrupt(problem, Interruption.NOT_BEGUN)
             else:  # it is still open only after an unexpected exception in `serve`
-                call.interrupt("the member has lost its process", Interruption.ORPHANED)
+                call.interrupt("its process was lost", Interruption.AMONG_OTHERS)
             self._free(self._effect)
 
     async def serve(self, process: Child) -> bool:
@@ -293,15 +342,17 @@ class _EffectChild:
             has_crashed = self._process is not None
         finally:
             self._stop()
-        if not self._calls:
-            process.close()  # it may run its exit handlers
+        is_responsive = not has_crashed and all(call.has_timed_out for call in self._calls.values())
+        if is_responsive:
+            process.close()  # its exit handlers send the event and the span of a timeout
         ending = await process.end()
         self._last_begun = process.position
-        self._end_calls(process, ending, has_crashed=has_crashed)
+        if not is_responsive:
+            self._end_calls(process, ending, has_crashed=has_crashed)
         return False
 
     def _stop(self) -> None:
-        """Let `serve` kill the process."""
+        """Let `serve` end the process."""
         self.is_retired = True
         if self._timer is not None:
             self._timer.cancel()
@@ -351,15 +402,13 @@ class _EffectChild:
 
     def _end_calls(self, child: Child, ending: Ending, *, has_crashed: bool) -> None:
         """Log why the process has ended with open attempts, and end these attempts."""
-        if not has_crashed and all(call.has_timed_out for call in self._calls.values()):
-            return
         begun = [call for number, call in self._calls.items() if number <= self._last_begun]
         label = f"the effect {self._effect}"
         if has_crashed:
             place = child.log_end(ending, label)
             event = f"has lost its process, which has ended with {ending.cause}"
             error = f"its process has ended with {ending.cause}"
-            advice = "See the leader's log"
+            advice = "See the log of the leader or the worker"
         else:
             event = f"{self._exceeded}, and has blocked its process"
             place = child.log_end(ending, label, timeout=f"{label} {event}")

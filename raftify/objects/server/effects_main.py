@@ -1,13 +1,13 @@
-"""The program of a child that runs the jobs of one effect. `effects.py` has the member's side.
+"""The program of a child that runs the jobs of effects. `effects.py` has the parent's side.
 
 The messages are::
 
-    member -> child    any number of `Start` and `Cancel`
-    child -> member    a `Report` when the code of a call has ended, and before that at a timeout
+    parent -> child    any number of `Start` and `Cancel`
+    child -> parent    a `Report` when the code of a call has ended, and before that at a timeout
 
 The child has an event loop, on which `EffectRuns.attempt` runs each job. For example, a plain
 effect needs 40 s, and has a timeout of 30 s. The first report has the failed attempt, and says that
-the call still runs. The second one would follow after 40 s, but the member kills the child earlier.
+the call still runs. The second one would follow after 40 s, but the parent ends the child earlier.
 
 Invariants:
 
@@ -44,7 +44,7 @@ class Start(Struct, array_like=True, tag=True):
     """Begins an attempt.
 
     Attributes:
-        number: counts the jobs of this child, from 0.
+        number: is higher than that of each earlier job of this child.
         clocks: the revision, `now`, the elapsed time and the wall clock of the `Context`.
     """
 
@@ -68,7 +68,7 @@ class Start(Struct, array_like=True, tag=True):
 
 
 class Cancel(Struct, array_like=True, tag=True):
-    """Cancels the attempt with this number, because the leadership has ended."""
+    """Cancels the attempt with this number, because the leadership or the lease has ended."""
 
     number: int
 
@@ -101,10 +101,10 @@ def serve_effects(
 
 
 class _Server:
-    """Runs the attempts that the member sends."""
+    """Runs the attempts that the parent sends."""
 
-    def __init__(self, definition: Definition, member: Channel) -> None:
-        self._member = member
+    def __init__(self, definition: Definition, parent: Channel) -> None:
+        self._parent = parent
         background = BackgroundTasks(_logger)
         create_thread = partial(ThreadWorker, EFFECT_THREAD, computes=False)
         self._runs = EffectRuns(definition, create_thread, background)
@@ -112,10 +112,10 @@ class _Server:
         self._attempts: dict[int, asyncio.Task[None]] = {}
 
     async def serve(self, position: memoryview) -> None:
-        """Follow the member's messages, until the channel raises EOFError or ConnectionError."""
+        """Follow the parent's messages, until the channel raises EOFError or ConnectionError."""
         decode = msgpack.Decoder(Start | Cancel).decode
         while True:
-            message = decode(await self._member.receive())
+            message = decode(await self._parent.receive())
             if isinstance(message, Cancel):
                 if message.number in self._attempts:
                     self._attempts.pop(message.number).cancel()
@@ -138,12 +138,12 @@ class _Server:
         self._attempts.pop(start.number, None)
         if (call := self._runs.calls.get((job.key, job.attempts))) is not None:
             if end is None:
-                # A cancelled call keeps its timeout. Without a report of that timeout, the member
+                # A cancelled call keeps its timeout. Without a report of that timeout, the parent
                 # would assume a blocked process.
                 deadline = start_time + limits_of(job.effect).timeout
                 await asyncio.wait([call], timeout=deadline - loop.time())
             if end is not None or not call.done():
-                self._member.send(Report(start.number, end, still_runs=True))
+                self._parent.send(Report(start.number, end, still_runs=True))
                 end = None
             await asyncio.wait([call])
-        self._member.send(Report(start.number, end))
+        self._parent.send(Report(start.number, end))

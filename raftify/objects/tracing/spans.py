@@ -22,8 +22,8 @@ user's code do not begin other traces.
 
 Invariants:
 
-- raftify is never the first to import OpenTelemetry in the program's process. Without a global
-  tracer provider, it creates no span and sends no context.
+- raftify is never the first to import OpenTelemetry. Without a global tracer provider, a process
+  creates no span and sends no context. Each child process has its own provider.
 - A context has at most `_MAX_BYTES`. It has no baggage, which can contain personal data.
 - A caller's context is foreign data. If it is invalid, the span begins a new trace.
 - An exception of the provider is logged, and changes no result.
@@ -42,7 +42,7 @@ from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, Literal, Self, TypeVar
 
 from raftify.objects.failures import log_failure
-from raftify.objects.values.methods import describe_error, has_trace, trace_of, with_trace
+from raftify.objects.values.methods import describe_error, trace_of, with_trace
 from raftify.version import VERSION
 
 if TYPE_CHECKING:
@@ -53,7 +53,7 @@ R = TypeVar("R")
 _Role = Literal["call", "read", "command", "query", "timer", "effect"]
 
 #: The program uses OpenTelemetry only if it has imported this module.
-API_MODULE: Final = "opentelemetry.trace"
+_API_MODULE: Final = "opentelemetry.trace"
 #: The longest chain of jobs in one trace, in which each job has scheduled the next one.
 MAX_DEPTH: Final = 10
 #: A context begins with the trace id, the span id, the flags and the depth. The text of the W3C
@@ -118,7 +118,7 @@ def decode_context(data: bytes, *, is_remote: bool = True) -> tuple[SpanContext,
 
 def global_provider() -> TracerProvider | None:
     """Return the tracer provider of this process, or None if the program has set none."""
-    if API_MODULE not in sys.modules:
+    if _API_MODULE not in sys.modules:
         return None
     from opentelemetry import trace  # noqa: PLC0415 - optional
 
@@ -127,16 +127,14 @@ def global_provider() -> TracerProvider | None:
     return None if is_unset else provider
 
 
-@lru_cache(maxsize=256)
-def tracer_of(
-    provider: TracerProvider, name: str, version: str | None, schema_url: str | None
-) -> Tracer:
-    """Return `provider.get_tracer(...)`, which takes longer than a span."""
-    return provider.get_tracer(name, version, schema_url)
+@lru_cache(maxsize=1)
+def _tracer_of(provider: TracerProvider) -> Tracer:
+    """Return the tracer of raftify. Its creation takes longer than a span."""
+    return provider.get_tracer("raftify", VERSION)
 
 
 @contextmanager
-def logging_errors() -> Iterator[None]:
+def _logging_errors() -> Iterator[None]:
     """Log an exception of the provider, such as one of a span processor, instead of raising it."""
     try:
         yield
@@ -168,18 +166,18 @@ class OpenSpan:
         """Return True for the first caller, which must then call `end`. Any thread can call it."""
         return self._claim.acquire(blocking=False)
 
-    def end(self, error: BaseException | None, time: int | None = None) -> None:
-        """End the span, and record `error`. `time` is in nanoseconds since the Unix epoch."""
+    def end(self, error: BaseException | None) -> None:
+        """End the span, and record `error`."""
         if error is not None and not self.is_result(error):
-            self.record(error)
-        with logging_errors():
-            self._span.end(time)
+            self._record(error)
+        with _logging_errors():
+            self._span.end()
 
-    def record(self, error: BaseException) -> None:
+    def _record(self, error: BaseException) -> None:
         """Mark the span as failed with `error`."""
         from opentelemetry.trace import Status, StatusCode  # noqa: PLC0415 - optional
 
-        with logging_errors():
+        with _logging_errors():
             self._span.set_status(Status(StatusCode.ERROR, describe_error(error)))
             self._span.set_attribute("error.type", type(error).__qualname__)
             self._span.record_exception(error)
@@ -221,12 +219,9 @@ class OpenSpan:
             return await coroutine
 
 
-def may_trace(call: bytes = b"") -> bool:
-    """Return False if `start_span` would return None. This check is fast.
-
-    A call with a trace context counts, because a child imports OpenTelemetry only when necessary.
-    """
-    return API_MODULE in sys.modules or has_trace(call)
+def may_trace() -> bool:
+    """Return False if `start_span` would return None. This check is fast."""
+    return _API_MODULE in sys.modules
 
 
 def start_span(
@@ -239,7 +234,7 @@ def start_span(
         attributes: their names get the prefix "raftify.".
     """
     span = None
-    with logging_errors():
+    with _logging_errors():
         if (provider := global_provider()) is not None and not label.endswith(_UNTRACED):
             values = {f"raftify.{name}": value for name, value in attributes.items()}
             span = _start(provider, role, label, call, values)
@@ -270,16 +265,15 @@ def _start(
     parent = trace.get_current_span(values).get_span_context()
     if parent.is_valid and not parent.trace_flags.sampled:
         return OpenSpan(trace.NonRecordingSpan(parent), depth)
-    tracer = tracer_of(provider, "raftify", VERSION, None)
+    tracer = _tracer_of(provider)
     kind = trace.SpanKind[_KINDS[role]]
     return OpenSpan(tracer.start_span(f"{role} {label}", values, kind, attributes, links), depth)
 
 
 def current_context(added_depth: int = 0) -> bytes:
     """Return the trace context for the children of the current span, or b"" without one."""
-    # Another thread can be importing the module. This function must not wait for that thread,
-    # because its callers can hold the lock of a log handler.
-    get_current_span = getattr(sys.modules.get(API_MODULE), "get_current_span", None)
+    # Another thread can be importing the module, and a command must not wait for that.
+    get_current_span = getattr(sys.modules.get(_API_MODULE), "get_current_span", None)
     if get_current_span is None:
         return b""
     return encode_context(get_current_span().get_span_context(), _current_depth() + added_depth)
@@ -293,7 +287,7 @@ def with_current_span(call: bytes) -> bytes:
 @contextmanager
 def inside_span(data: bytes) -> Iterator[None]:
     """Make the span in a trace context current, so that a log handler finds its ids."""
-    if not data or API_MODULE not in sys.modules:
+    if not data or _API_MODULE not in sys.modules:
         yield
         return
     from opentelemetry import trace  # noqa: PLC0415 - optional

@@ -75,7 +75,6 @@ class Store(State):
         import sentry_sdk  # noqa: PLC0415 - a slow import
 
         sentry_sdk.capture_message("reported")
-        sentry_sdk.flush(30)
         logger.error("logged")
 
     @command(time_limit=1)
@@ -83,15 +82,3 @@ class Store(State):
         with tracer.start_as_current_span("loop"):
             while True:
                 time.sleep(0.01)
-
-    @command
-    def warn(self) -> None:
-        logger.warning("a warning")
-
-    @command
-    def crash(self) -> None:
-        os._exit(3)
-
-    @query
-    def crash_in_query(self) -> None:
-        os._exit(3)

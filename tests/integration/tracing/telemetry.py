@@ -17,7 +17,8 @@ from sentry_sdk.integrations.logging import LoggingIntegration
 
 def set_provider() -> None:
     provider = TracerProvider()
-    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter()))
+    # With this delay, only the exit of a process sends its spans.
+    provider.add_span_processor(BatchSpanProcessor(OTLPSpanExporter(), schedule_delay_millis=1e6))
     trace.set_tracer_provider(provider)
 
 
@@ -43,6 +44,8 @@ def add_span_id(record: logging.LogRecord) -> bool:
 def setup() -> None:
     logging.basicConfig(format="own format: %(message)s in %(span)x")
     logging.root.handlers[0].addFilter(add_span_id)
-    sentry_sdk.init(os.environ["DSN"], integrations=[LoggingIntegration(event_level=logging.ERROR)])
-    set_provider()
+    integration = LoggingIntegration(event_level=logging.ERROR)
+    sentry_sdk.init(os.environ["DSN"], integrations=[integration], auto_enabling_integrations=False)
+    if not os.environ.get("PROVIDER_AT_IMPORT"):
+        set_provider()
     instrument_http()

@@ -1,4 +1,4 @@
-"""Effects with bugs, for `test_children.py`. A child imports this module, so it has no tests."""
+"""Effects with bugs, for `effects/`. A child imports this module, so it has no tests."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import asyncio
 import ctypes
 import multiprocessing
 import os
+import queue
 import signal
+import sys
+import threading
 import time
 from pathlib import Path
 from typing import Any
@@ -15,23 +18,24 @@ from raftify import Client, EffectFailure, State, Table, command, context, effec
 
 #: Seconds for the effects that must exceed their timeout.
 SHORT = 0.3
-#: A program assigns this in its lifespan.
-SETTING = "hello"
+LOCK = threading.Lock()
 
 
-class Pool:
-    """Like the pool of a database driver, which a program opens in its lifespan."""
+class Producer:
+    """Like a producer of Kafka, it sends its messages on a thread that it starts at once."""
 
     def __init__(self) -> None:
-        self._opened = False
+        self.messages: queue.SimpleQueue[Path] = queue.SimpleQueue()
+        threading.Thread(target=self._send, daemon=True).start()
 
-    def execute(self) -> str:
-        if not self._opened:
-            raise RuntimeError("the pool is not open")
-        return "done"
+    def _send(self) -> None:
+        while True:
+            self.messages.get().touch()
 
 
-POOL = Pool()
+# The process of pytest must not keep a thread.
+if "pytest" not in sys.modules:
+    PRODUCER = Producer()
 
 
 def note_run(log: str) -> int:
@@ -45,6 +49,12 @@ def runs_in(log: Path) -> list[int]:
     return [*map(int, log.read_text().split())] if log.exists() else []
 
 
+def pass_gate() -> None:
+    """A setup that notes its process in the file $GATE. Only the first two processes continue."""
+    if (gate := os.environ["GATE"]) and note_run(gate) > 2:
+        time.sleep(600)
+
+
 def act(action: str, log: str) -> str:
     is_first = note_run(log) == 1
     if action == "hang" or (action == "hang once" and is_first):
@@ -53,6 +63,11 @@ def act(action: str, log: str) -> str:
         ctypes.PyDLL(None).sleep(600)
     elif action == "crash":
         os.kill(os.getpid(), signal.SIGKILL)
+    elif action == "publish":
+        PRODUCER.messages.put(Path(f"{log}.sent"))
+    elif action == "use a pool":
+        with multiprocessing.Pool(2) as pool:
+            return str(pool.map(abs, [-1, -2]))
     elif action == "wait":
         while not Path(f"{log}.go").exists():
             time.sleep(0.01)
@@ -106,14 +121,35 @@ def single_errand(action: str, log: str) -> str:
     return act(action, log)
 
 
-@effect(attempts=1)
-def read_setting(_action: str, _log: str) -> str:
-    return SETTING
+@effect(workers=True, timeout=60)
+def chore(action: str, log: str) -> str:
+    return act(action, log)
 
 
-@effect(attempts=1)
-def use_pool(_action: str, _log: str) -> str:
-    return POOL.execute()
+@effect(workers=True, attempts=1, timeout=60)
+def single_chore(action: str, log: str) -> str:
+    return act(action, log)
+
+
+@effect(workers=True, attempts=1, timeout=SHORT, concurrency=1)
+def brief_chore(action: str, log: str) -> str:
+    return act(action, log)
+
+
+@effect(workers=True, timeout=60)
+def morning_chore(action: str, log: str) -> str:
+    return act(action, log)
+
+
+@effect(workers=True, timeout=60)
+def evening_chore(action: str, log: str) -> str:
+    return act(action, log)
+
+
+@effect(workers=True, attempts=1, timeout=SHORT, concurrency=1)
+def locked_chore(_action: str, _log: str) -> str:
+    with LOCK:
+        return "done"
 
 
 @effect(attempts=1, timeout=60)

@@ -16,7 +16,9 @@ checks at 165 s and 170 s. A living worker renews long before.
 
 The end of a lease is a failure of the attempt, because the job can have killed its worker. The
 fifth one ends the job. Such a job also ends the leases of the worker's other jobs. So a job that
-has lost two workers is a *suspect*, and a worker runs only one suspect at a time.
+has lost two workers is a *suspect*, and a worker runs only one suspect at a time. A job that
+has lost a child process is a suspect, too. It needs a child for itself, and many such jobs would
+use up their leases while they wait for children.
 
 A job can also silence a living worker, with a call of C code that keeps the GIL. So each lost
 lease doubles the `ttl` for the next attempts of that job.
@@ -60,7 +62,7 @@ _TIMED_OUT: Final = "the worker {} has reported no outcome within the timeout of
 
 def is_suspect(job: JobRecord) -> bool:
     """Return True if `job` must not share a worker with another such job."""
-    return job.unfinished >= _SUSPECT_LOSSES
+    return job.runs_alone or job.unfinished >= _SUSPECT_LOSSES
 
 
 class WorkerLeases:

@@ -35,7 +35,7 @@ from raftify.errors.tracebacks import with_place
 from raftify.objects.jobs.attempts import Attempts, has_used_attempts, has_workers, limits_of
 from raftify.objects.jobs.claims import Claimer
 from raftify.objects.jobs.releases import describe_missing
-from raftify.objects.jobs.steps import EndEffect, interrupt_effect
+from raftify.objects.jobs.steps import interrupt_effect
 from raftify.objects.jobs.workers.leases import WorkerLeases, is_suspect
 from raftify.objects.jobs.workers.requests import (
     GROUP_BYTES,
@@ -201,9 +201,8 @@ class WorkTransaction:
         if report.is_fatal:
             self._make_dead(job, with_place(short_line(report.error), place))
         elif report.error and report.interruption:
-            end = EndEffect(job.name, job.key, job.attempts, error=report.error, place=place)
-            end.interruption = report.interruption
-            interrupt_effect(attempts, self._without_lease(job), end)
+            job = self._without_lease(job)
+            interrupt_effect(attempts, job, report.interruption, report.error, place)
         elif report.error:
             attempts.fail(self._without_lease(job), report.error, place=place)
         elif not job.command:

@@ -7,7 +7,7 @@ import errno
 import logging
 import os
 import signal
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
@@ -15,86 +15,26 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from raftify import Config, Node, RaftConfig
+from raftify import Config, RaftConfig
 from raftify.objects.server import effects
 from raftify.objects.server.child import Child
-from raftify.objects.store.jobs import JobRecord, Jobs, JobState
+from raftify.objects.server.node import ServedNode
+from raftify.objects.store.jobs import JobState
 from raftify.raft.config.secret import generate_secret
-from raftify.raft.wire.problem import ProblemKind
 from tests.objects.server import errands
+from tests.objects.server.effects.agency import Agency, count_descriptors, exists, until
 from tests.objects.server.errands import Errands, runs_in
 from tests.objects.server.single import single
 from tests.support.ports import free_address
-from tests.support.process_tree import is_alive
 from tests.support.programs import needs_proc
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
-pytestmark = [pytest.mark.real, needs_proc, pytest.mark.asyncio(loop_scope="module")]
-
-
-async def until(condition: Callable[[], object]) -> None:
-    async with asyncio.timeout(30):
-        while not condition():  # noqa: ASYNC110 - other processes
-            await asyncio.sleep(0.02)
-
-
-def exists(pid: int) -> bool:
-    return Path(f"/proc/{pid}").exists()
-
-
-def count_descriptors() -> int:
-    return len([*Path("/proc/self/fd").iterdir()])
-
-
-class Agency:
-    """Starts jobs on a node. Each job has a file with the processes of its runs."""
-
-    def __init__(self, node: Node[Errands], directory: Path) -> None:
-        self.node = node
-        self._directory = directory
-        self.logs: list[Path] = []
-        #: The children of a killed template. Only process 1 can remove their zombies.
-        self.orphans: set[int] = set()
-
-    async def start(self, function: Any, *actions: str) -> list[Path]:
-        """Schedule one job for each action, in one command."""
-        logs = [self._directory / str(len(self.logs) + n) for n in range(len(actions))]
-        self.logs += logs
-        jobs = [
-            (function.name, action, str(log)) for action, log in zip(actions, logs, strict=True)
-        ]
-        await self.node.call(Errands.start, jobs)
-        return logs
-
-    async def outcome(self, log: Path) -> str:
-        await until(lambda: self.job(log) is None)
-        return await self.node.read(Errands.outcome, str(log))
-
-    async def run(self, function: Any, action: str = "") -> str:
-        return await self.outcome(*await self.start(function, action))
-
-    def job(self, log: Path) -> JobRecord | None:
-        reader = self.node.raft.state_machine().reader()
-        try:
-            return Jobs(reader).get(str(log))
-        finally:
-            reader.close()
-
-    async def job_when(self, log: Path, condition: Callable[[JobRecord], object]) -> JobRecord:
-        await until(lambda: (job := self.job(log)) is not None and condition(job))
-        job = self.job(log)
-        assert job is not None
-        return job
-
-    def problem(self, function: Any) -> str:
-        problems = self.node.raft.state_machine().problems
-        key = ProblemKind.FAILING_CODE, function.name, True
-        return "".join(p.text for p in problems if (p.kind, p.name, p.is_warning) == key)
-
-    @property
-    def scheduler(self) -> Any:
-        assert self.node._service is not None
-        return self.node._service._pipeline.scheduler
+pytestmark = [
+    pytest.mark.real,
+    pytest.mark.slow,
+    needs_proc,
+    pytest.mark.asyncio(loop_scope="module"),
+]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -118,8 +58,26 @@ async def agency(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Agen
         await node.__aexit__(None, None, None)
     assert task.with_suffix(".cancelled").exists()
     pids = {pid for log in agency.logs for pid in runs_in(log)}
-    assert not any(map(exists, pids - agency.orphans))
-    assert not any(map(is_alive, agency.orphans))
+    assert not any(map(exists, pids))
+
+
+async def test_an_effect_borrows_a_child_while_it_has_jobs(agency: Agency) -> None:
+    logs = await agency.start(errands.errand, "wait", "wait")
+    await until(lambda: all(map(runs_in, logs)))
+    assert await agency.run(errands.async_errand) == "done"
+    for log in logs:
+        log.with_suffix(".go").touch()
+        assert await agency.outcome(log) == "done"
+    assert await agency.run(errands.single_errand) == "done"
+    first, second, other, later = (runs_in(log)[0] for log in agency.logs[-4:])
+    assert first == second == later
+    assert len({first, other, os.getpid()}) == 3
+
+
+async def test_an_effect_can_use_a_thread_of_the_import(agency: Agency) -> None:
+    [log] = await agency.start(errands.single_errand, "publish")
+    assert await agency.outcome(log) == "done"
+    await until(log.with_suffix(".sent").exists)
 
 
 @pytest.mark.parametrize(
@@ -160,6 +118,7 @@ async def test_the_jobs_beside_a_crash_do_not_fail_and_then_run_alone(agency: Ag
     assert job.attempts == job.failures + 1
     await agency.node.call(Errands.cancel, str(guilty))
     assert runs_in(guilty)[0] == runs_in(innocent)[0]
+    assert len(runs_in(innocent)) == 2
 
 
 async def test_a_single_attempt_is_not_repeated_after_the_crash_of_another_job(
@@ -172,12 +131,20 @@ async def test_a_single_attempt_is_not_repeated_after_the_crash_of_another_job(
     assert len(runs_in(innocent)) == 1
 
 
-@pytest.mark.slow
 async def test_a_job_behind_a_blocked_event_loop_keeps_its_single_attempt(agency: Agency) -> None:
     guilty, behind = await agency.start(errands.brief_async_errand, "hang", "")
     assert "needs `def`" in await agency.outcome(guilty)
     assert await agency.outcome(behind) == "done"
     assert len(runs_in(behind)) == 1
+
+
+async def test_crashing_jobs_use_their_attempts_and_leave_no_descriptors(agency: Agency) -> None:
+    descriptors = count_descriptors()
+    logs = await agency.start(errands.repeated_async_errand, "crash", "crash")
+    for log in logs:
+        assert "SIGKILL" in await agency.outcome(log)
+    assert [len(runs_in(log)) for log in logs] == [2, 2]
+    await until(lambda: count_descriptors() <= descriptors)
 
 
 async def test_the_children_of_jobs_that_run_alone_are_limited(
@@ -214,7 +181,6 @@ async def test_the_end_of_a_leadership_lets_a_thread_finish(agency: Agency) -> N
     assert await agency.outcome(task) == "done"
 
 
-@pytest.mark.slow
 async def test_a_thread_that_hangs_after_the_leadership_has_not_blocked_its_process(
     agency: Agency,
 ) -> None:
@@ -238,8 +204,50 @@ async def test_a_bug_of_the_member_does_not_repeat_a_single_attempt(
 
     monkeypatch.setattr(effects, "_decode_report", fail)
     [log] = await agency.start(errands.single_errand, "")
-    assert "the member has lost its process" in await agency.outcome(log)
+    assert "its process was lost" in await agency.outcome(log)
     assert len(runs_in(log)) == 1
+
+
+async def test_jobs_that_await_children_do_not_begin_after_the_leadership(
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    runner = agency.scheduler._effects
+    borrow = runner._borrow
+    is_ready = asyncio.Event()
+    borrowed: list[Child] = []
+
+    async def borrow_late() -> Child:
+        await is_ready.wait()
+        child: Child = await borrow()
+        borrowed.append(child)
+        return child
+
+    monkeypatch.setattr(runner, "_borrow", borrow_late)
+    logs = await agency.start(errands.errand, "", "")
+    logs += await agency.start(errands.async_errand, "")
+    await until(lambda: runner.busy.total() == 3)
+    agency.scheduler.cancel()
+    await until(lambda: not +runner.busy)
+    is_ready.set()
+    await until(lambda: len(borrowed) == 2 and not runner._children)
+    assert not any(map(runs_in, logs))
+    assert all(child in runner._pool._idle for child in borrowed)
+    agency.scheduler.start(agency.node.raft.metrics().term)
+    assert [await agency.outcome(log) for log in logs] == ["done"] * 3
+    assert [len(runs_in(log)) for log in logs] == [1] * 3
+
+
+async def test_the_start_of_a_child_does_not_count_for_the_timeout(
+    agency: Agency, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    borrow = agency.scheduler._effects._borrow
+
+    async def borrow_late() -> object:
+        await asyncio.sleep(2 * errands.SHORT + effects._GRACE_SECONDS)
+        return await borrow()
+
+    monkeypatch.setattr(agency.scheduler._effects, "_borrow", borrow_late)
+    assert await agency.run(errands.brief_async_errand) == "done"
 
 
 async def test_jobs_wait_without_an_attempt_while_no_child_can_start(
@@ -251,7 +259,6 @@ async def test_jobs_wait_without_an_attempt_while_no_child_can_start(
         failures.append(1)
         raise OSError(errno.EAGAIN, "no process")
 
-    await agency.run(errands.single_errand, "crash")
     with monkeypatch.context() as patch:
         pool = agency.scheduler._effects._pool
         patch.setattr(pool, "start", fail)
@@ -277,13 +284,14 @@ async def test_an_effect_can_end_its_own_forks(agency: Agency) -> None:
     assert await agency.run(errands.end_a_fork) == f"exit code {-signal.SIGTERM}"
 
 
-@pytest.mark.slow
 async def test_a_transfer_moves_a_running_effect_to_the_new_leader(tmp_path: Path) -> None:
     addresses = [free_address(), free_address()]
     # An election would interrupt the effects, too, and a transfer must end within this timeout.
     config = Config(raft_config=RaftConfig(election_tick=50))
-    options: dict[str, Any] = {"cluster": addresses, "config": config, "_served": True}
-    nodes = [Node(Errands, address=each, data_dir=tmp_path / each, **options) for each in addresses]
+    options: dict[str, Any] = {"cluster": addresses, "config": config}
+    nodes = [
+        ServedNode(Errands, address=each, data_dir=tmp_path / each, **options) for each in addresses
+    ]
     async with AsyncExitStack() as stack:
         await asyncio.gather(*map(stack.enter_async_context, nodes))
         await asyncio.gather(*(node.ready() for node in nodes))

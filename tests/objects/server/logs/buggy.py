@@ -2,20 +2,23 @@
 
     python buggy.py ADDRESS DATA_DIR thread|child
 
-The variable DSN_IN_MAIN or DSN_AT_IMPORT says where the program configures Sentry and its log.
+The variable DSN_IN_SETUP or DSN_AT_IMPORT says where the program configures Sentry and its log.
 """
 
 from __future__ import annotations
 
 import asyncio
 import ctypes
+import json
 import logging
 import os
 import sys
-import warnings
+import traceback
 from contextlib import suppress
 from datetime import timedelta
-from decimal import Decimal
+from functools import partial
+from pathlib import Path
+from typing import Any
 
 from raftify import CommandFailed, Config, Node, QueryFailed, State, command, context, effect, query
 from raftify.objects.server.node import ServedNode
@@ -29,16 +32,38 @@ def configure(dsn: str) -> None:
     from sentry_sdk.integrations.logging import LoggingIntegration  # noqa: PLC0415
 
     # This is the default of version 2. Version 3 sends no log records unless it is asked to.
-    sentry_sdk.init(dsn, integrations=[LoggingIntegration(event_level=logging.ERROR)])
+    integration = LoggingIntegration(event_level=logging.ERROR)
+    sentry_sdk.init(dsn, integrations=[integration], auto_enabling_integrations=False)
     handler = logging.StreamHandler(sys.stdout)
     handler.setFormatter(logging.Formatter("record: %(message)s"))
     LOGGER.addHandler(handler)
     LOGGER.propagate = False
-    LOGGER.warning("configured")
 
 
 if "DSN_AT_IMPORT" in os.environ:
     configure(os.environ["DSN_AT_IMPORT"])
+
+
+def set_up_sentry() -> None:
+    if "DSN_IN_SETUP" in os.environ:
+        configure(os.environ["DSN_IN_SETUP"])
+
+
+class RecordFile(logging.Handler):
+    """Appends each error to the file $RECORDS, as a line of JSON."""
+
+    def emit(self, record: logging.LogRecord) -> None:
+        stack = traceback.extract_tb(record.exc_info[2] if record.exc_info else None)
+        values = {"text": self.format(record), "stack": [frame.name for frame in stack]}
+        with Path(os.environ["RECORDS"]).open("a") as file:
+            file.write(json.dumps(vars(record) | values, default=str) + "\n")
+
+
+RECORD_FILE = RecordFile(logging.ERROR)
+
+
+def set_up_file() -> None:
+    logging.root.addHandler(RECORD_FILE)
 
 
 class SoldOutError(LookupError):
@@ -57,11 +82,6 @@ async def wait_for_provider() -> None:
 
 class Buggy(State):
     count: int = 0
-
-    @command
-    def add(self) -> int:
-        self.count += 1
-        return self.count
 
     @command(raises=(SoldOutError,))
     def buy(self, item: str, card: str = "") -> int:
@@ -106,14 +126,6 @@ class Buggy(State):
         ctypes.string_at(0)
 
     @command
-    def log(self, level: int, text: str) -> None:
-        LOGGER.log(level, "order %s", text, extra={"items": {"tea": 2}, "price": Decimal("1.50")})
-
-    @command
-    def log_rows(self) -> None:
-        LOGGER.warning("rows %s", ["x" * 10_000] * 500)
-
-    @command
     def log_group(self) -> None:
         try:
             try:
@@ -124,35 +136,27 @@ class Buggy(State):
         except ExceptionGroup:
             LOGGER.exception("the order has failed")
 
-    @command
-    def warn(self) -> None:
-        warnings.warn("prices are old", RuntimeWarning, stacklevel=1)
-
-    @command(time_limit=0.5)
-    def flood(self) -> None:
-        while True:
-            LOGGER.warning("x" * 10_000)
-
 
 async def main(address: str, directory: str, mode: str) -> None:
-    if "DSN_IN_MAIN" in os.environ:
-        configure(os.environ["DSN_IN_MAIN"])
+    set_up_sentry()
     card = "".join(reversed("terces"))  # the source lines in an event must not have it
     config = Config(tick_interval=0.01)
-    async with (ServedNode if mode == "child" else Node)(
+    create: Any = partial(ServedNode, setup=set_up_sentry) if mode == "child" else Node
+    async with create(
         Buggy,
         address=address,
         cluster=address,
         data_dir=directory,
         config=config,
     ) as node:
+        # This comes first, because a killed child loses its unsent events.
+        with suppress(CommandFailed):
+            await node.call(Buggy.loop)
         for _ in range(2):
             with suppress(CommandFailed):
                 await node.call(Buggy.buy, "tea", card)
         with suppress(QueryFailed):
             await node.read(Buggy.average)
-        with suppress(CommandFailed):
-            await node.call(Buggy.loop)
         await node.call(Buggy.log_group)
         await node.call(Buggy.schedule_jobs, card)
         await asyncio.to_thread(sys.stdin.readline)

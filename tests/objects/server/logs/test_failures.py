@@ -1,23 +1,18 @@
-"""The limit for equal failures, and the copies of exceptions and stacks."""
+"""The limit for equal failures, and the stacks in their records."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import sys
 import threading
 import traceback
 from collections.abc import Callable
-from types import SimpleNamespace
 
 import pytest
-from msgspec import msgpack
 
-from raftify.errors.tracebacks import ErrorCopy, Frame, parse_stack, stack_of, user_frame
+from raftify.errors.tracebacks import Frame, parse_stack, user_frame
 from raftify.objects import failures
-from raftify.objects.failures import Failure, FailureLog, Failures, log_failure, write_record
-from raftify.objects.server import logs
-from raftify.objects.server.channel import frame
+from raftify.objects.failures import Failure, Repetitions, log_failure
 
 
 def caught(function: Callable[[], object]) -> BaseException:
@@ -28,13 +23,9 @@ def caught(function: Callable[[], object]) -> BaseException:
     raise AssertionError
 
 
-def transferred(error: BaseException) -> BaseException:
-    return msgpack.decode(msgpack.encode(ErrorCopy.of(error)), type=ErrorCopy).rebuild()
-
-
 def test_the_next_record_has_the_omitted_repetitions(caplog: pytest.LogCaptureFixture) -> None:
     now = 0.0
-    Failures.log = FailureLog(write_record, clock=lambda: now)
+    failures._repetitions = Repetitions(clock=lambda: now)
     error = caught(lambda: 1 / 0)
     for now in (0, 1, 59, 60, 200):  # noqa: B007 - the clock reads it
         log_failure("Shop.buy", error)
@@ -49,10 +40,10 @@ def test_the_next_record_has_the_omitted_repetitions(caplog: pytest.LogCaptureFi
 
 
 def test_the_counts_need_limited_memory() -> None:
-    log = FailureLog(lambda *_: None)
+    repetitions = Repetitions()
     for number in range(2 * failures._MAX_FAILURES):
-        log.add(Failure(str(number), "OSError", ()), "", OSError())
-    assert len(log._repetitions._counts) == failures._MAX_FAILURES
+        repetitions.add(Failure(str(number), "OSError", ()))
+    assert len(repetitions._counts) == failures._MAX_FAILURES
 
 
 def test_a_record_has_no_variables_and_few_frames(caplog: pytest.LogCaptureFixture) -> None:
@@ -81,44 +72,15 @@ class NoTextError(Exception):
         raise NotImplementedError
 
 
-@pytest.mark.parametrize(
-    "error",
-    [
-        KeyError("a"),
-        KeyError(),
-        SystemExit(3),
-        asyncio.CancelledError(),
-        caught(lambda: open("/no/such/file")),  # noqa: PTH123, SIM115
-        caught(b"\xff".decode),
-        caught(lambda: SimpleNamespace().name),
-        caught(lambda: __import__("no_such_module")),
-        caught(lambda: msgpack.decode(b"")),
-        BaseExceptionGroup("all", [SystemExit(), ExceptionGroup("some", [KeyError(1)])]),
-    ],
-    ids=lambda error: type(error).__name__,
-)
-def test_a_copy_has_the_same_text_and_stack(error: BaseException) -> None:
-    copy = transferred(error)
-    assert traceback.format_exception_only(copy) == traceback.format_exception_only(error)
-    assert stack_of(copy) == stack_of(error)
-
-
-def test_unusual_exceptions_can_be_copied() -> None:
-    error = ValueError("\ud800" + "x" * 10**6)
-    error.__context__ = NoTextError()
+def test_unusual_exceptions_are_logged(caplog: pytest.LogCaptureFixture) -> None:
+    error = NoTextError()
+    error.__context__ = ExceptionGroup("a cycle", [KeyError()])
     error.__context__.__context__ = error
-    error.__context__.__cause__ = caught(lambda: compile("(", "rule", "eval"))
-    text = "".join(traceback.format_exception(transferred(error)))
-    assert len(text) < 10_000
-    assert "SyntaxError: '(' was never closed (rule, line 1)" in text
-    assert "NoTextError: <str() of a NoTextError has failed>" in text
-
-
-@pytest.mark.parametrize("base", ["exec", "type", "ExceptionGroup", "no_such_name"])
-def test_a_copy_selects_no_code(base: str) -> None:
-    error = ErrorCopy("this", "Zen", base, "1 / 0", [Frame("this.py", 1, "f", "this")]).rebuild()
-    assert type(error).__mro__[1] is Exception
-    assert "this" not in sys.modules
+    log_failure("Shop.buy", error)
+    log_failure("Shop.buy", ValueError("x" * 10**6))
+    no_text, long = caplog.messages
+    assert "<str() of a NoTextError has failed>" in no_text
+    assert len(long) < 10_000
 
 
 def test_the_place_is_in_the_program_and_not_in_a_library() -> None:
@@ -154,22 +116,12 @@ def test_the_stack_of_a_crash_is_that_of_the_users_thread() -> None:
     assert parse_stack("") == []
 
 
-@pytest.mark.real
-@pytest.mark.parametrize("data", [b"\xff" * 8, frame("text"), frame({"type": "_Record"})])
-async def test_invalid_bytes_end_only_the_log_of_their_child(data: bytes) -> None:
-    child_logs = logs.ChildLogs()
-    with child_logs.connect() as end:
-        end.settimeout(10)
-        end.sendall(data)
-        assert end.recv(1) == b""
-    await child_logs.close()
-
-
-def test_the_records_of_children_get_a_share_of_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    pauses: list[float] = []
-    clock = SimpleNamespace(monotonic=lambda: 1000 + sum(pauses), sleep=pauses.append)
-    monkeypatch.setattr(logs, "time", clock)
-    child_logs = logs.ChildLogs()
-    for _ in range(5):
-        child_logs._pause(0.25)
-    assert pauses == [1, 1, 1]
+def test_the_stack_of_a_blocked_child_is_not_that_of_a_librarys_thread() -> None:
+    text = (
+        "Thread 0x01 (most recent call first):\n"
+        '  File "/env/site-packages/kafka/sender.py", line 7 in run\n\n'
+        "Thread 0x02 (most recent call first):\n"
+        '  File "/app/shop.py", line 3 in charge\n'
+        f'  File "{failures.__file__}", line 1 in run\n'
+    )
+    assert parse_stack(text)[-1] == Frame("/app/shop.py", 3, "charge")

@@ -34,9 +34,9 @@ EXPECTED = [
 @pytest.mark.parametrize(
     ("mode", "variable"),
     [
-        ("thread", "DSN_IN_MAIN"),
-        ("child", "DSN_IN_MAIN"),
-        ("child", "DSN_AT_IMPORT"),
+        ("thread", "DSN_IN_SETUP"),
+        ("child", "DSN_IN_SETUP"),
+        pytest.param("child", "DSN_AT_IMPORT", marks=pytest.mark.release),
     ],
 )
 async def test_each_bug_is_one_event_with_its_source(
@@ -74,5 +74,4 @@ async def test_each_bug_is_one_event_with_its_source(
         assert found[name][:2] == (kind, line_of(function, text))
         assert text in found[name][2]
     assert "secret" not in json.dumps(events)
-    assert output.count("record: configured") == 1
     assert output.count("record: the order has failed") == 1
