@@ -4,7 +4,6 @@ Only the leader runs a command, and the log contains the records that it changed
 command can run again, for example after a failover, but the command takes effect at most once.
 
     values/    encodes values, keys, arguments and results, and describes their shape
-    tracing/   follows a call in a trace of OpenTelemetry
     store/     the records of a member: the state machine of layer 1. It runs no code of the user
     state/     `State` and `Table`: runs one command or read on records
     jobs/      timers, periodic commands, effects and idempotency keys
@@ -16,5 +15,5 @@ command can run again, for example after a failover, but the command takes effec
     server/    the child processes of `serve` and `work`; only the command line tool imports it
 
 `reads.py` schedules the reads. `prefixes.py` marks the requests that are not plain calls.
-`failures.py` logs the failures of the user's code.
+`failures.py` logs the failures of the user's code. `tracing.py` creates spans of OpenTelemetry.
 """

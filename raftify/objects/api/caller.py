@@ -67,7 +67,7 @@ from raftify.objects.state.jobs.effects import EffectFunction
 from raftify.objects.state.state import State
 from raftify.objects.state.tables.table import K, Table, TableKey
 from raftify.objects.store.replica import Replica
-from raftify.objects.tracing.spans import may_trace, start_span
+from raftify.objects.tracing import may_trace, start_span
 from raftify.objects.watch.change import Change, watched_keys
 from raftify.objects.watch.history import WatchRequest, WatchUpdate, watch_request
 from raftify.objects.watch.iterator import ClusterWatch, Contact

@@ -17,7 +17,7 @@ from opentelemetry.sdk.trace import Span
 from raftify import CommandFailed, EffectFailure, State, Table, command, context, effect, query
 from raftify.errors import UnsupportedCommand
 from raftify.objects.state.definition import definition_of
-from raftify.objects.tracing.spans import MAX_DEPTH, decode_context, encode_context
+from raftify.objects.tracing import MAX_DEPTH, decode_context, encode_context
 from tests.objects.locks.depot import Depot, client_of, use
 from tests.support.spans import Spans
 from tests.support.states import Members, all_records, replicated
@@ -74,7 +74,7 @@ class TickingPost(Post):
 @pytest.fixture
 def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[Spans]:
     spans = Spans()
-    monkeypatch.setattr("raftify.objects.tracing.spans.global_provider", lambda: spans.provider)
+    monkeypatch.setattr("raftify.objects.tracing.global_provider", lambda: spans.provider)
     yield spans
     spans.provider.shutdown()
 

@@ -61,7 +61,7 @@ from raftify.objects.store.jobs import (
     Sweep,
 )
 from raftify.objects.store.records import after_prefix
-from raftify.objects.tracing.spans import with_current_span
+from raftify.objects.tracing import with_current_span
 from raftify.objects.values.methods import Method
 from raftify.objects.values.shape import Field
 
