@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from raftify import Client, ConfigError
-from raftify.objects.server.code import ClassCode, check_setup
+from raftify.cli.commands.serve import check_setup
+from raftify.objects.server.code import ClassCode
 from raftify.objects.state.definition import definition_of
 from tests.integration.tracing import program as caller
 from tests.integration.tracing.receivers import Received, receivers
@@ -116,7 +117,7 @@ def fail_to_set_up() -> None:
 @pytest.mark.parametrize("setup", [lambda: None, partial(print), run_caller, title_of, "a:b"])
 def test_a_setup_that_no_child_can_call_is_refused(setup: Any) -> None:
     with pytest.raises(ConfigError, match=r"plain function|top level"):  # noqa: PT012 - as `serve`
-        check_setup("--setup", setup)
+        check_setup(setup)
         ClassCode(definition_of(Store), setup)
 
 
