@@ -40,6 +40,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+from enum import IntEnum
 from typing import Final
 
 from msgspec import structs
@@ -121,6 +122,18 @@ def log_job_failure(failure: JobFailure, repetitions: Repetitions, logger: loggi
         text = f"the job %r of `{failure.function.replace('%', '%%')}` {event}: %s{advice}"
         error = failure.error + describe_omitted(count)
         log(text, failure.name, failure.attempts, error)
+
+
+class Interruption(IntEnum):
+    """How the child process of an effect has ended an attempt without an outcome."""
+
+    NONE = 0
+    #: The process has ended or could not start, and no code of this attempt has run.
+    NOT_BEGUN = 1
+    #: The process has crashed or was blocked, and this job was its only one.
+    ALONE = 2
+    #: The same, but another job in that process can be the cause.
+    AMONG_OTHERS = 3
 
 
 class Attempts:
@@ -290,3 +303,22 @@ class Attempts:
             state=JobState.DELAYED, retry_at=self.elapsed, has_begun=True,
         )  # fmt: skip
         self.jobs.replace(job, timer)
+
+
+def interrupt_effect(
+    attempts: Attempts, job: JobRecord, interruption: Interruption, error: str, place: str
+) -> None:
+    """End an attempt that has lost its process. It has failed only if it is the cause."""
+    error = short_line(error)
+    if interruption is Interruption.NOT_BEGUN:
+        due = {"state": JobState.DELAYED, "retry_at": attempts.elapsed}
+        attempts.change(job, **due, attempts=job.attempts - 1, error=error)
+        return
+    job = attempts.change(job, runs_alone=True)
+    if interruption is Interruption.ALONE:
+        attempts.fail(job, error, place=place)
+    elif has_used_attempts(job):
+        # The effect can have happened, so its `attempts` must count this one, too.
+        attempts.give_up(job, error, is_unfinished=False, place=place)
+    else:
+        attempts.delay(job, with_place(error, place))

@@ -43,9 +43,9 @@ from msgspec import DecodeError, msgpack
 
 from raftify.concurrency.tasks import BackgroundTasks, settle
 from raftify.errors import CodeUnavailable
-from raftify.objects.jobs.attempts import limits_of
+from raftify.objects.jobs.attempts import Interruption, limits_of
 from raftify.objects.jobs.effect_runs import missing_code, problem_of_effect
-from raftify.objects.jobs.steps import EndEffect, Interruption
+from raftify.objects.jobs.steps import EndEffect
 from raftify.objects.server.child import Child, ChildKind, Ending
 from raftify.objects.server.children import Children
 from raftify.objects.server.effects_main import Cancel, Report, Start
@@ -303,7 +303,8 @@ class _EffectChild:
         call.end.cancel()
         if self._process is not None:
             self._process.channel.send(Cancel(call.start.number))
-        elif not self._has_process and self._calls.pop(call.start.number, None):
+        elif not self._has_process and call.start.number in self._calls:
+            del self._calls[call.start.number]
             self._free(self._effect)
         self.retire()
 

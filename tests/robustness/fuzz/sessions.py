@@ -9,6 +9,7 @@ from unittest.mock import patch
 
 from raftify import AbstractStateMachine, errors
 from raftify.raft import sessions
+from raftify.raft.service import REQUEST, SESSION_PREFIX
 from tests.robustness.fuzz.inputs import chance, damaged, key, number, steps
 
 
@@ -47,7 +48,7 @@ class Member:
 
     def apply(self, index: int, entry: bytes) -> bytes:
         self.machine.entry_index = index
-        data = self.table.begin(entry) if entry.startswith(sessions.SESSION_PREFIX) else entry
+        data = self.table.begin(entry) if entry.startswith(SESSION_PREFIX) else entry
         if data is None:
             return self.table.result
         try:
@@ -99,7 +100,7 @@ def session_table(random: Random) -> None:
             owner, session_id = bytes([random.randrange(3)] * 8), 0
         request = session_id, number(random)
         lowest = number(random) if chance(random, 0.2) else 0
-        entry = sessions.REQUEST.pack(sessions.SESSION_PREFIX, *request, lowest)
+        entry = REQUEST.pack(SESSION_PREFIX, *request, lowest)
         entry = sessions.with_owner(entry, owner)
         entry = _stamped(random, entry) if chance(random, 0.1) else entry
         result = bytes(random.choice((0, 128, 129, 700, 1500)))
@@ -119,15 +120,15 @@ def session_table(random: Random) -> None:
 
 def _header(random: Random, session_id: int) -> bytes:
     numbers = random.choice((session_id, session_id, 0, 1, 2)), number(random), number(random)
-    return damaged(random, sessions.REQUEST.pack(sessions.SESSION_PREFIX, *numbers), 0.1)
+    return damaged(random, REQUEST.pack(SESSION_PREFIX, *numbers), 0.1)
 
 
 def _stamped(random: Random, entry: bytes) -> bytes:
     """The leader replaces the stamp of a client."""
-    if not entry.startswith(sessions.SESSION_PREFIX):
+    if not entry.startswith(SESSION_PREFIX):
         return entry
     delta, cluster = random.choice((0, 10**5, 10**6, 10**9)), chance(random, 0.05)
-    stamp = sessions.STAMP.pack(sessions.SESSION_PREFIX, False, 10**15, delta, cluster)
+    stamp = sessions.STAMP.pack(SESSION_PREFIX, False, 10**15, delta, cluster)
     return stamp + entry[len(stamp) :]
 
 
@@ -136,6 +137,6 @@ def any_entry(random: Random) -> bytes:
     entry = key(random)
     if chance(random, 0.5):
         numbers = number(random), number(random), 1
-        stamp = sessions.STAMP.pack(sessions.SESSION_PREFIX, chance(random, 0.5), *numbers)
+        stamp = sessions.STAMP.pack(SESSION_PREFIX, chance(random, 0.5), *numbers)
         entry = stamp + _header(random, 0)[len(stamp) :] + entry
     return entry[: random.randrange(60)] if chance(random, 0.1) else entry

@@ -84,7 +84,7 @@ def with_jobs() -> Old:
 def test_only_the_effects_in_the_package_of_the_class_are_recorded(file: Path) -> None:
     jobs = json.loads(file.read_text())["1.0"]["jobs"]
     assert "effect mail_invoice" in jobs
-    assert f"effect {list_modules.__name__}" not in jobs
+    assert f"effect {list_modules.__name__}" not in jobs  # type: ignore[attr-defined]
 
 
 @pytest.mark.parametrize(

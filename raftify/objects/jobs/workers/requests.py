@@ -27,8 +27,8 @@ from typing import Annotated, Final
 from msgspec import Meta, MsgspecError, Struct, msgpack
 
 from raftify.errors import Rejected
+from raftify.objects.jobs.attempts import Interruption
 from raftify.objects.jobs.claims import Claimed
-from raftify.objects.jobs.steps import Interruption
 from raftify.objects.prefixes import WORK_PREFIX
 from raftify.objects.state.jobs.scheduling import MAX_CALL_BYTES
 from raftify.objects.store.jobs import FRONT, MAX_NAME_BYTES, QueueStarts

@@ -32,10 +32,15 @@ from msgspec import msgpack, structs
 from raftify.errors import RaftifyError, Rejected, UnsupportedCommand
 from raftify.errors.text import short_line
 from raftify.errors.tracebacks import with_place
-from raftify.objects.jobs.attempts import Attempts, has_used_attempts, has_workers, limits_of
+from raftify.objects.jobs.attempts import (
+    Attempts,
+    has_used_attempts,
+    has_workers,
+    interrupt_effect,
+    limits_of,
+)
 from raftify.objects.jobs.claims import Claimer
 from raftify.objects.jobs.releases import describe_missing
-from raftify.objects.jobs.steps import interrupt_effect
 from raftify.objects.jobs.workers.leases import WorkerLeases, is_suspect
 from raftify.objects.jobs.workers.requests import (
     GROUP_BYTES,
