@@ -10,6 +10,8 @@ from __future__ import annotations
 import json
 import logging
 import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
@@ -97,7 +99,20 @@ def logs_json() -> bool:
     return any(isinstance(h, _Handler) and h.as_json for h in logging.getLogger().handlers)
 
 
-def enable_loggers() -> None:
+@contextmanager
+def logs_around_setup(level: int | str, *, as_json: bool) -> Iterator[None]:
+    """Configure the logs. The levels and handlers that the block sets have priority."""
+    logging.root.setLevel(level)
+    if as_json:
+        configure_logs(level, as_json=True)
+    yield
+    _enable_loggers()
+    if not as_json:
+        # This comes last, because the block's `basicConfig` does nothing if there is a handler.
+        configure_logs(logging.root.level, as_json=False)
+
+
+def _enable_loggers() -> None:
     """Undo the default of `dictConfig` and `fileConfig`, which disable all existing loggers.
 
     This process has imported raftify and the class before, so both would log nothing.

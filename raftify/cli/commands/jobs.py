@@ -13,6 +13,7 @@ from typing import Final
 from raftify.cli.commands.serve import add_log_options, set_up_logs
 from raftify.cli.format import Decoders, import_callable
 from raftify.cli.options import Commands, add_address, add_command, add_group, log_index
+from raftify.concurrency.processes.subprocesses import Startup
 from raftify.errors.logs import configure_logs
 
 #: Default time limit of each request, in seconds. It leaves time for an election.
@@ -99,11 +100,13 @@ def _work(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     as_json = arguments.log_format == "json"
     if as_json:
         configure_logs(level, as_json=True)  # so that errors of the next steps are JSON, too
+    names = [arguments.state, *arguments.effects, arguments.setup]
+    startup = Startup([name for name in names if name])
     # The user's modules may configure logging, so they are imported before `set_up_logs`.
     state = import_callable(arguments.state)
     effects = [*map(import_callable, arguments.effects)]
     setup = set_up_logs(arguments.setup, level, as_json=as_json)
-    run_worker(state, effects, setup, arguments)
+    run_worker(state, effects, setup, startup, arguments)
 
 
 def _list(arguments: argparse.Namespace, _decoders: Decoders) -> None:

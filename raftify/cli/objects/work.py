@@ -22,6 +22,7 @@ from typing import Any
 from raftify.cli.options import client_config
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.concurrency.lifespan import handle_signal
+from raftify.concurrency.processes.subprocesses import Startup
 from raftify.concurrency.tasks import run_shielded
 from raftify.errors import CodeUnavailable, ConfigError
 from raftify.objects.api.client import Client
@@ -36,6 +37,7 @@ def run_worker(
     state: Any,
     named: Sequence[object],
     setup: Callable[[], object] | None,
+    startup: Startup,
     arguments: argparse.Namespace,
 ) -> None:
     """Run the jobs of the `named` effects, or without any of all effects for workers."""
@@ -54,13 +56,14 @@ def run_worker(
         faulthandler.register(signal.SIGUSR1, file=2)
     # The signal handlers cancel the main task, so a cancellation is a normal stop.
     with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
-        runner.run(_work(client, effects, setup, arguments))
+        runner.run(_work(client, effects, setup, startup, arguments))
 
 
 async def _work(
     client: Client[Any],
     effects: list[EffectFunction[..., Any, Any]],
     setup: Callable[[], object] | None,
+    startup: Startup,
     arguments: argparse.Namespace,
 ) -> None:
     logger = logging.getLogger("raftify")
@@ -80,8 +83,7 @@ async def _work(
         if sys.platform == "win32":  # the children need the signals and the limits of POSIX
             await caller.work(*effects, ttl=arguments.ttl, grace=arguments.grace)
         else:
-            modules = [each._function.__module__ for each in effects]
-            code = ClassCode(client._definition, setup, modules)
+            code = ClassCode(client._definition, setup, startup)
             await _work_in_children(code, caller._worker_link(), effects, arguments)
 
 

@@ -75,7 +75,7 @@ class Launch(Struct):
         memory_limit: the bytes for the member and all its processes.
         setup: the function of `--setup`.
         log_level, logs_json: the parent's options for the log.
-        modules: further modules with effects.
+        modules: those that the command line names. Their imports can load settings or effects.
     """
 
     reference: ClassReference
@@ -122,7 +122,9 @@ class Child:
 
     channel: Channel
 
-    def __init__(self, path: list[str], environment: Mapping[str, str]) -> None:
+    def __init__(
+        self, path: list[str], environment: Mapping[str, str], directory: str | None
+    ) -> None:
         self.base = 0
         self.kind: ChildKind | None = None
         self.ending: asyncio.Task[Ending] | None = None
@@ -137,7 +139,7 @@ class Child:
                 ours.callback(os.close, descriptor)
             with theirs:
                 descriptors = [theirs.fileno(), self._file.fileno(), pipe[0]]
-                self._process = _spawn(descriptors, path, environment)
+                self._process = _spawn(descriptors, path, environment, directory)
             self._resources = ours.pop_all()
         self.pid = self._process.pid
 
@@ -213,7 +215,7 @@ def _shared_file() -> BinaryIO:
 
 
 def _spawn(
-    descriptors: list[int], path: list[str], environment: Mapping[str, str]
+    descriptors: list[int], path: list[str], environment: Mapping[str, str], directory: str | None
 ) -> subprocess.Popen[bytes]:
     """Start a new interpreter. With -P, it imports nothing from the current directory."""
     flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]  # as multiprocessing
@@ -227,6 +229,7 @@ def _spawn(
             stdin=subprocess.DEVNULL,
             pass_fds=descriptors,
             env=environment,
+            cwd=directory,
             process_group=0,
         )
     finally:

@@ -17,7 +17,6 @@ import faulthandler
 import gc
 import importlib
 import io
-import logging
 import mmap
 import os
 import pdb  # noqa: T100 - a child refuses its prompt
@@ -36,7 +35,7 @@ from msgspec import msgpack
 
 from raftify.concurrency.event_loop import tune_interpreter
 from raftify.concurrency.processes.subprocesses import load_class
-from raftify.errors.logs import configure_logs, enable_loggers
+from raftify.errors.logs import logs_around_setup
 from raftify.errors.tracebacks import place_of, with_place
 from raftify.objects.server.channel import blocking_socket, frame, is_readable, receive
 from raftify.objects.server.child import (
@@ -111,15 +110,14 @@ def _load(launch: Launch) -> Definition:
     if isinstance(sys.stdout, io.TextIOWrapper):
         sys.stdout.reconfigure(line_buffering=True)  # a killed child cannot flush
     tune_interpreter()
-    definition = load_same_class(launch.reference, launch.shapes)
+    sys.argv[:] = launch.reference["argv"]
     for name in launch.modules:
         importlib.import_module(name)
+    definition = load_same_class(launch.reference, launch.shapes)
     setup = None if launch.setup is None else load_class(launch.setup)
-    logging.root.setLevel(launch.log_level)
-    if setup is not None:
-        setup()
-    enable_loggers()
-    configure_logs(logging.root.level, as_json=launch.logs_json)
+    with logs_around_setup(launch.log_level, as_json=launch.logs_json):
+        if setup is not None:
+            setup()
     if os.environ.get("PYTHONBREAKPOINT", "") == "":  # other values select no or a remote debugger
         sys.breakpointhook = _refuse_breakpoint
     pdb.Pdb.set_trace = _set_trace  # type: ignore[method-assign, assignment]

@@ -200,9 +200,11 @@ class Children:
         from raftify.raft.config.protection import SECRET_VARIABLES  # noqa: PLC0415
 
         # A program that a command starts would inherit the secret.
-        public = {name: text for name, text in os.environ.items() if name not in SECRET_VARIABLES}
+        public = {
+            name: text for name, text in code.variables.items() if name not in SECRET_VARIABLES
+        }
         self.calls = Pool(partial(self._start, public), keeps_spare=records is not None)
-        self.effects = Pool(partial(self._start, dict(os.environ)), keeps_spare=False)
+        self.effects = Pool(partial(self._start, code.variables), keeps_spare=False)
         #: The children that have not ended: importing, idle or in use.
         self._all: set[Child] = set()
         self._tasks: list[asyncio.Task[None]] = []
@@ -234,7 +236,7 @@ class Children:
     async def _start(self, environment: Mapping[str, str]) -> Child:
         """Return a new child that has imported the code of this process."""
         await asyncio.to_thread(self._code.check_files)
-        child = Child(self._code.reference["path"], environment)
+        child = Child(self._code.reference["path"], environment, self._code.directory)
         self._all.add(child)
         with ExitStack() as on_error:
             on_error.callback(child.kill)

@@ -21,7 +21,13 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from raftify.concurrency.processes.subprocesses import ClassReference, class_reference, load_class
+from raftify.concurrency.processes.subprocesses import (
+    ClassReference,
+    Startup,
+    class_reference,
+    load_class,
+    working_directory,
+)
 from raftify.errors import ConfigError
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.values.shape import Shape
@@ -32,7 +38,7 @@ class ClassCode:
 
     Args:
         setup: the function of `--setup`, after `check_setup`.
-        modules: the names of further modules with effects.
+        startup: by default, a child begins like this process now.
 
     Raises:
         ConfigError: no child process can run the class, or import `setup`.
@@ -42,14 +48,18 @@ class ClassCode:
         self,
         definition: Definition,
         setup: Callable[[], object] | None = None,
-        modules: Iterable[str] = (),
+        startup: Startup | None = None,
     ) -> None:
         if not sys.executable or getattr(sys, "frozen", False):
             raise ConfigError(
                 "child processes need a Python interpreter: a frozen program has none"
             )
         self.definition = definition
-        self.modules = [*modules]
+        startup = startup or Startup()
+        self.modules = [name.partition(":")[0] for name in startup.names]
+        self.variables = startup.variables
+        #: None if a child can inherit the directory. That also works after its deletion.
+        self.directory = None if startup.directory == working_directory() else startup.directory
         self.reference = class_reference(definition.kind)
         self.setup = None if setup is None else class_reference(setup)
         # Use only plain modules and `vars`, because `getattr` would load a lazy module.

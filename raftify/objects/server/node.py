@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
+from raftify.concurrency.processes.subprocesses import Startup
 from raftify.concurrency.tasks import run_shielded
 from raftify.objects.api.caller import S
 from raftify.objects.api.member import MemberEnvironment
@@ -31,10 +32,16 @@ class ServedNode(Node[S]):
     """
 
     def __init__(
-        self, state: type[S], /, *, setup: Callable[[], object] | None = None, **options: Any
+        self,
+        state: type[S],
+        /,
+        *,
+        setup: Callable[[], object] | None = None,
+        startup: Startup | None = None,
+        **options: Any,
     ) -> None:
         super().__init__(state, **options)
-        self._code = ClassCode(self._definition, setup)
+        self._code = ClassCode(self._definition, setup, startup)
 
     @asynccontextmanager
     async def _environment(self, replica: Replica) -> AsyncIterator[MemberEnvironment]:

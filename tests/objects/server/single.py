@@ -11,9 +11,9 @@ from tests.objects.server.hazards import Hazards
 from tests.support.ports import free_address
 
 
-def single(kind: Any, path: Path, *, subprocess: bool = True) -> Node[Hazards]:
+def single(kind: Any, path: Path, *, is_served: bool = True) -> Node[Hazards]:
     address, config = free_address(), Config(tick_interval=0.01)
-    return (ServedNode if subprocess else Node)(
+    return (ServedNode if is_served else Node)(
         kind,
         address=address,
         cluster=address,

@@ -52,7 +52,7 @@ async def test_a_member_rebuilds_records_that_another_program_has_removed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_child: bool
 ) -> None:
     monkeypatch.setattr(periodic, "_DIRECTORY_CHECK_INTERVAL", 0.05)
-    async with single(Hazards, tmp_path, subprocess=has_child) as node:
+    async with single(Hazards, tmp_path, is_served=has_child) as node:
         replica = node.raft.state_machine()
         count = await node.call(Hazards.add)
         for pattern, harm in HARMS:
@@ -88,7 +88,7 @@ async def test_an_idle_leader_reports_a_child_that_cannot_open_the_records(
 async def test_a_member_without_free_threads_continues_when_it_has_some(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with single(Hazards, tmp_path, subprocess=False) as node:
+    async with single(Hazards, tmp_path, is_served=False) as node:
         await node.call(Hazards.add)
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", fail_to_start)
