@@ -182,9 +182,9 @@ async def test_unread_responses_stop_the_queries_of_their_stream() -> None:
         await streams.with_unread_results(100)
         stream = streams.open(QuerySession)
         stream.node.answer = LARGE
-        await stream.send(70)
-        assert len(stream.node.calls) == 64
-        assert await stream.read() == {bytes: 17 + 6, Overloaded: 64 - 17}
+        await stream.send(262)
+        assert len(stream.node.calls) == 256
+        assert await stream.read() == {bytes: 17 + 6, Overloaded: 256 - 17}
 
 
 @virtual_time

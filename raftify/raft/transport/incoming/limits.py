@@ -44,8 +44,9 @@ CallKind = Literal["payload", "call", "queries", "stream", "probe"]
 _TURNS_PER_CONNECTION: Final = 16
 #: The items in the window of a member, which forwards the calls of many clients.
 _MEMBER_ITEMS: Final = 4096
-#: The items that the busy streams share equally, and the smallest share.
-_SHARED_ITEMS: Final = 2048
+#: The busy streams share the items of this many windows equally.
+_SHARED_WINDOWS: Final = 2
+#: The smallest share.
 _MIN_ITEMS: Final = 16
 #: The bytes of the largest window. The busy streams of clients share them, too.
 _WINDOW_BYTES: Final = 16 << 20
@@ -164,5 +165,6 @@ class Window:
     def _resize(self) -> None:
         if not self._is_member:
             streams = len(self._limits.busy)
-            self._size = min(max(_SHARED_ITEMS // streams, _MIN_ITEMS), self._max_items)
+            share = _SHARED_WINDOWS * self._max_items // streams
+            self._size = min(max(share, _MIN_ITEMS), self._max_items)
             self._max_bytes = _WINDOW_BYTES // streams

@@ -36,7 +36,7 @@ class QuerySession(ProposeSession):
     """Serves one stream of reads."""
 
     NAME = "QueryStream"
-    WINDOW = 64
+    WINDOW = 256
 
     def _abandon_running(self) -> None:
         for future, _, _ in self._running.values():
