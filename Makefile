@@ -34,7 +34,7 @@ help: ## show this list
 demo: $(VENV)/.package ## run three nodes, kill the leader under load, and check the result
 	@$(RUN) examples.demo $(ARGS)
 
-setup: $(VENV)/.test $(VENV)/.examples ## install the packages for the examples and the fast tests
+setup: $(VENV)/.test ## install the packages for the examples and the fast tests
 
 # These tests wait less, and each worker needs time to collect them.
 test: WORKERS = 3
