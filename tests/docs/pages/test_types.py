@@ -19,6 +19,8 @@ SETTINGS = """
 follow_imports = silent
 [mypy-aiohttp.*,cryptography.*,hypothesis.*,opentelemetry.*,rich.*]
 follow_imports = skip
+[mypy-matplotlib.*]
+ignore_missing_imports = true
 """
 
 
