@@ -14,7 +14,7 @@ from raftify.concurrency.tasks import settle
 from raftify.errors import OutcomeUnknown, Overloaded
 from raftify.raft.config import Config
 from raftify.raft.latency import Calls
-from raftify.raft.transport.incoming.limits import CallLimits
+from raftify.raft.transport.incoming.limits import CallLimits, Window
 from raftify.raft.transport.incoming.propose_server import ProposeSession
 from raftify.raft.transport.incoming.query_server import QuerySession
 from raftify.raft.transport.interface import VerifiedCaller
@@ -176,15 +176,26 @@ async def test_a_small_result_is_never_dropped() -> None:
         assert await stream.read() == {bytes: 66, OutcomeUnknown: 5}
 
 
+@pytest.mark.parametrize(("result_bytes", "size"), [(100, 256), (MIB, 64)])
+def test_only_small_results_enlarge_a_window(result_bytes: int, size: int) -> None:
+    window = Window(CallLimits(Config()), 256, 64, is_member=False)
+    window.on_arrival(1)
+    assert window.enter(0)
+    window.on_result(0, result_bytes)
+    window.on_sent(1, result_bytes)
+    window.on_arrival(300)
+    assert sum(window.enter(0) for _ in range(300)) == size
+
+
 @virtual_time
 async def test_unread_responses_stop_the_queries_of_their_stream() -> None:
     async with Streams() as streams:
         await streams.with_unread_results(100)
         stream = streams.open(QuerySession)
         stream.node.answer = LARGE
-        await stream.send(262)
-        assert len(stream.node.calls) == 256
-        assert await stream.read() == {bytes: 17 + 6, Overloaded: 256 - 17}
+        await stream.send(70)
+        assert len(stream.node.calls) == 64
+        assert await stream.read() == {bytes: 17 + 6, Overloaded: 64 - 17}
 
 
 @virtual_time

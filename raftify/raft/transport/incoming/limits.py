@@ -98,11 +98,16 @@ class Window:
 
     Args:
         max_items: the size of a client's window while few streams are busy.
+        first_items: its size until results were sent, and after large ones.
     """
 
-    def __init__(self, limits: CallLimits, max_items: int, *, is_member: bool) -> None:
+    def __init__(
+        self, limits: CallLimits, max_items: int, first_items: int, *, is_member: bool
+    ) -> None:
         self._limits = limits
         self._max_items = _MEMBER_ITEMS if is_member else max_items
+        self._first_items = first_items
+        self._has_small_results = False
         self._is_member = is_member
         #: The number of items that may be in the window now.
         self._size = self._max_items
@@ -149,6 +154,8 @@ class Window:
 
     def on_sent(self, items: int, result_bytes: int) -> None:
         """Release the items whose results go to gRPC. It holds one message of a stream at most."""
+        if items:
+            self._has_small_results = result_bytes // items * self._max_items <= _WINDOW_BYTES
         self.unanswered -= items
         self._items -= items
         self._unsent_bytes -= result_bytes
@@ -166,5 +173,6 @@ class Window:
         if not self._is_member:
             streams = len(self._limits.busy)
             share = _SHARED_WINDOWS * self._max_items // streams
-            self._size = min(max(share, _MIN_ITEMS), self._max_items)
+            most = self._max_items if self._has_small_results else self._first_items
+            self._size = min(max(share, _MIN_ITEMS), most)
             self._max_bytes = _WINDOW_BYTES // streams

@@ -69,6 +69,8 @@ class ProposeSession:
     NAME = "ProposeStream"
     #: The items in the window of a client.
     WINDOW = 1024
+    #: The same until the results have proved small.
+    FIRST_WINDOW = 1024
 
     def __init__(
         self,
@@ -103,7 +105,7 @@ class ProposeSession:
         self._message_limit = max_payload_bytes(message_bytes)
         self._write = write
         self._logger = logger
-        self._window = Window(limits, self.WINDOW, is_member=self._is_member)
+        self._window = Window(limits, self.WINDOW, self.FIRST_WINDOW, is_member=self._is_member)
         #: The unsent results, with their request ids. Errors are stored in their wire form, because
         #: the traceback of an exception would keep the proposals in memory.
         self._results: list[tuple[int, bytes | pb.Error]] = []

@@ -37,6 +37,7 @@ class QuerySession(ProposeSession):
 
     NAME = "QueryStream"
     WINDOW = 256
+    FIRST_WINDOW = 64
 
     def _abandon_running(self) -> None:
         for future, _, _ in self._running.values():
