@@ -45,6 +45,8 @@ from typing import Final
 import grpc
 
 from raftify.concurrency.tasks import Deadline, settle
+from raftify.concurrency.workarounds.private_names import warn_of_missing_names
+from raftify.concurrency.workarounds.server_tasks import is_server_task, leak_server
 from raftify.core.types import INVALID_ID, Message, MessageType
 from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
 from raftify.errors.text import line_logger
@@ -62,8 +64,6 @@ from raftify.raft.transport.interface import PeerService, RemoteNode, Transport
 from raftify.raft.transport.outgoing.peer_stream import PeerStream
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 from raftify.raft.transport.outgoing.snapshot_sender import SnapshotSender
-from raftify.raft.transport.workarounds.private_names import warn_of_missing_names
-from raftify.raft.transport.workarounds.server_tasks import is_server_task, leak_server
 
 #: Seconds in which the server sends the remaining bytes of finished calls.
 _SERVER_GRACE: Final = 0.5

@@ -16,6 +16,8 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]  # it has no stub
 
 from raftify import Config
 from raftify.concurrency.tasks import settle
+from raftify.concurrency.workarounds.cancellation import UnaryCalls, end_stream, receive
+from raftify.concurrency.workarounds.handlers import with_workarounds
 from raftify.errors import (
     CertificateRejected,
     OutcomeUnknown,
@@ -26,8 +28,6 @@ from raftify.raft.transport.connection.channel import Dialer, create_server, ope
 from raftify.raft.transport.connection.rpc_errors import RpcContext
 from raftify.raft.transport.incoming.recheck import CallRechecker
 from raftify.raft.transport.incoming.services import GrpcCall, GrpcMethod, GrpcRouter
-from raftify.raft.transport.workarounds.cancellation import UnaryCalls, end_stream, receive
-from raftify.raft.transport.workarounds.handlers import with_workarounds
 from raftify.testing.simulation.cluster import virtual_time
 
 

@@ -10,11 +10,10 @@ import pytest
 
 import raftify
 from raftify import Config, create_client
-from raftify.concurrency.processes import grpc_forks
+from raftify.concurrency.workarounds import grpc_forks, poller, wakeups
+from raftify.concurrency.workarounds.private_names import PRIVATE_NAMES, THREADING
+from raftify.concurrency.workarounds.writes import direct_write_of
 from raftify.raft.transport.connection.channel import Dialer
-from raftify.raft.transport.workarounds import poller, wakeups
-from raftify.raft.transport.workarounds.private_names import PRIVATE_NAMES, THREADING
-from raftify.raft.transport.workarounds.writes import direct_write_of
 from tests.raft.transport.fakes import PATIENCE, Machines
 from tests.support.local_cluster import LocalCluster
 
@@ -28,8 +27,7 @@ def test_only_the_workarounds_use_private_names() -> None:
     pattern = re.compile(rf"cygrpc|grpc(\.aio)?\._[a-z]|[.\"(](?<!self\.)({'|'.join(names)})\b")
     texts = {path: path.read_text() for path in Path(raftify.__file__).parent.rglob("*.py")}
     users = {path.parent for path, text in texts.items() if "grpc" in text and pattern.search(text)}
-    # The handlers for forks must not import gRPC, so they define the name of the poller's thread.
-    assert users == {Path(module.__file__ or "").parent for module in (poller, grpc_forks)}
+    assert users == {Path(poller.__file__).parent}
 
 
 @pytest.mark.real

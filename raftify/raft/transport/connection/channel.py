@@ -33,12 +33,15 @@ import grpc
 from grpc.aio import Channel, Server, StreamStreamMultiCallable, StreamUnaryMultiCallable
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
-from raftify.concurrency.processes.grpc_forks import (
+from raftify.concurrency.workarounds.cancellation import UnaryCalls
+from raftify.concurrency.workarounds.grpc_forks import (
     check_process,
     record_closed,
     record_opened,
     small_poller_stack,
 )
+from raftify.concurrency.workarounds.poller import native_poller
+from raftify.concurrency.workarounds.wakeups import reading_all_wakeups
 from raftify.errors import CertificateRejected, ConfigError, PeerUnreachable, TransportError
 from raftify.raft.config import Config
 from raftify.raft.peers import Address
@@ -49,9 +52,6 @@ from raftify.raft.transport.connection.rpc_errors import (
 )
 from raftify.raft.transport.connection.tls import channel_credentials, files_of, version_of
 from raftify.raft.transport.connection.trust import revocations_of, uses_tls, verify_server
-from raftify.raft.transport.workarounds.cancellation import UnaryCalls
-from raftify.raft.transport.workarounds.poller import native_poller
-from raftify.raft.transport.workarounds.wakeups import reading_all_wakeups
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.raft_service_pb2_grpc import (
     RaftServiceServicer,

@@ -33,6 +33,7 @@ from typing import Final, Protocol, TypeAlias, TypeVar
 import grpc
 
 from raftify import errors
+from raftify.concurrency.workarounds.writes import direct_write_of
 from raftify.errors import (
     CertificateRejected,
     DeadlineExceeded,
@@ -49,7 +50,6 @@ from raftify.errors.text import short_line
 from raftify.raft.config import TlsConfig
 from raftify.raft.config.secret import SecretTls
 from raftify.raft.transport.connection.tls import files_of
-from raftify.raft.transport.workarounds.writes import direct_write_of
 from raftify.raft.wire.codec import decode_error, encode_error
 
 #: The key of the typed error in the trailing metadata.

@@ -36,10 +36,10 @@ from typing import Final, TypeAlias, TypeVar, cast
 
 import grpc
 
+from raftify.concurrency.workarounds.handlers import with_workarounds
 from raftify.errors import MalformedMessage, Overloaded, RaftifyError, TransportError
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.protocol.rpcs import RPCS
-from raftify.raft.transport.workarounds.handlers import with_workarounds
 from raftify.raft.wire import codec
 from raftify.raft.wire.framing import check_fields
 

@@ -40,6 +40,7 @@ from typing import Any, Final, NamedTuple, Protocol
 import grpc
 
 from raftify.concurrency.event_loop import is_wall_clock_replaced
+from raftify.concurrency.workarounds.handlers import with_workarounds
 from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, RaftifyError
 from raftify.errors.arguments import MAX_SECONDS
 from raftify.raft.config import Config
@@ -49,7 +50,6 @@ from raftify.raft.transport.incoming.admission import read_single
 from raftify.raft.transport.incoming.limits import CallKind
 from raftify.raft.transport.interface import VerifiedCaller
 from raftify.raft.transport.protocol.rpcs import with_margin
-from raftify.raft.transport.workarounds.handlers import with_workarounds
 
 #: Seconds in which a cancelled call can clean up, before it is cancelled again.
 _CLEANUP_TIME: Final = 1.0

@@ -44,6 +44,7 @@ from typing import Any, Final
 import grpc
 
 from raftify.concurrency.tasks import settle
+from raftify.concurrency.workarounds.cancellation import end_stream
 from raftify.errors import (
     DeadlineExceeded,
     NodeStopped,
@@ -72,7 +73,6 @@ from raftify.raft.transport.protocol.handshake import (
     is_accepted,
     negotiated_message_bytes,
 )
-from raftify.raft.transport.workarounds.cancellation import end_stream
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.codec import error_from_wire
 

@@ -41,6 +41,7 @@ from typing import Final
 import grpc
 
 from raftify.concurrency.tasks import settle
+from raftify.concurrency.workarounds.cancellation import end_stream
 from raftify.core.types import Message
 from raftify.errors import (
     CertificateRejected,
@@ -77,7 +78,6 @@ from raftify.raft.transport.protocol.handshake import (
     negotiated_message_bytes,
     peer_metadata,
 )
-from raftify.raft.transport.workarounds.cancellation import end_stream
 from raftify.raft.wire import raft_service_pb2 as pb
 from raftify.raft.wire.framing import message_size, pack_batch, split
 

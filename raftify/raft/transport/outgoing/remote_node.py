@@ -37,8 +37,8 @@ from typing import Final
 import grpc
 
 from raftify.concurrency.event_loop import keep_timers_running
-from raftify.concurrency.processes.grpc_forks import check_process
 from raftify.concurrency.tasks import Deadline
+from raftify.concurrency.workarounds.grpc_forks import check_process
 from raftify.core.types import ConfChangeV2, Message
 from raftify.errors import (
     ConfigError,

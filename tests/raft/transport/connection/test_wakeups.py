@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from raftify.raft.transport.workarounds.wakeups import _read_all
+from raftify.concurrency.workarounds.wakeups import _read_all
 
 
 @pytest.mark.real

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from types import SimpleNamespace
 
 from raftify.concurrency.greenlets import NativeThread, uses_gevent
-from raftify.raft.transport.workarounds.private_names import THREADING
+from raftify.concurrency.workarounds.private_names import THREADING
 
 
 @contextmanager

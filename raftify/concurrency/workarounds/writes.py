@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from raftify.raft.transport.workarounds.private_names import CORE_CALL, SEND
+from raftify.concurrency.workarounds.private_names import CORE_CALL, SEND
 
 
 def direct_write_of(call: object) -> Callable[[bytes], Awaitable[None]] | None:

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 import grpc
 
-from raftify.raft.transport.workarounds.cancellation import receive
-from raftify.raft.transport.workarounds.private_names import BATCH_ERROR, CORE_MODULE
+from raftify.concurrency.workarounds.cancellation import receive
+from raftify.concurrency.workarounds.private_names import BATCH_ERROR, CORE_MODULE
 
 #: True in the task of a call that a node serves.
 _IS_OWN_CALL: Final = ContextVar("is_own_call", default=False)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import ctypes
 
-from raftify.raft.transport.workarounds.private_names import SERVER_LOOP
+from raftify.concurrency.workarounds.private_names import SERVER_LOOP
 
 
 def leak_server(*objects: object) -> None:

@@ -25,7 +25,7 @@ from typing import Any, Final, Self, TypeVar, cast
 import grpc
 
 from raftify.concurrency.tasks import settle
-from raftify.raft.transport.workarounds.private_names import CANCEL
+from raftify.concurrency.workarounds.private_names import CANCEL
 
 T = TypeVar("T")
 

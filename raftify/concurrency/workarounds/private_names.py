@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import grpc
 
-from raftify.concurrency.processes.grpc_forks import POLLER_FUNCTION
+from raftify.concurrency.workarounds.grpc_forks import POLLER_FUNCTION
 
 #: The compiled module of grpcio. Its logger has the same name.
 CORE_MODULE: Final = "grpc._cython.cygrpc"
