@@ -34,6 +34,12 @@ async def idle() -> None:
     await asyncio.sleep(0.001)
 
 
+class GrownSession(ProposeSession):
+    """A stream after many small results."""
+
+    FIRST_WINDOW = ProposeSession.WINDOW
+
+
 class Stream:
     """A session without gRPC. Its client reads nothing until `read` is called."""
 
@@ -79,7 +85,7 @@ class Streams(AsyncExitStack):
         super().__init__()
         self.limits = CallLimits(Config())
 
-    def open(self, kind: type[ProposeSession] = ProposeSession, node_id: int = 0) -> Stream:
+    def open(self, kind: type[ProposeSession] = GrownSession, node_id: int = 0) -> Stream:
         stream = Stream(self.limits, kind, node_id)
         self.push_async_callback(settle, stream.task)
         return stream
@@ -157,10 +163,10 @@ async def test_a_client_that_reads_gets_all_results_beside_clients_that_do_not()
     async with Streams() as streams:
         for _ in range(2):
             await streams.with_unread_results(100)
-        stream = streams.open()
+        stream = streams.open(ProposeSession)
         await stream.send(100)
-        for future in stream.started:
-            future.set_result(LARGE)
+        while stream.started:
+            stream.apply(LARGE)
             await stream.read()
         assert await stream.read() == {bytes: 100}
 
@@ -176,13 +182,17 @@ async def test_a_small_result_is_never_dropped() -> None:
         assert await stream.read() == {bytes: 66, OutcomeUnknown: 5}
 
 
-@pytest.mark.parametrize(("result_bytes", "size"), [(100, 256), (MIB, 64)])
-def test_only_small_results_enlarge_a_window(result_bytes: int, size: int) -> None:
+@pytest.mark.parametrize(
+    ("results", "size"),
+    [([100], 65), ([100] * 300, 256), ([MIB // 8] * 300, 128), ([100] * 300 + [MIB], 64)],
+)
+def test_only_small_results_enlarge_a_window(results: list[int], size: int) -> None:
     window = Window(CallLimits(Config()), 256, 64, is_member=False)
-    window.on_arrival(1)
-    assert window.enter(0)
-    window.on_result(0, result_bytes)
-    window.on_sent(1, result_bytes)
+    for result_bytes in results:
+        window.on_arrival(1)
+        assert window.enter(0)
+        window.on_result(0, result_bytes)
+        window.on_sent(1, result_bytes)
     window.on_arrival(300)
     assert sum(window.enter(0) for _ in range(300)) == size
 

@@ -9,14 +9,15 @@ not defend its resources against a deliberate attack by such a client. There are
 3. A stream has a *window* of items and bytes without a sent result. At a full window the node stops
    reading, and gRPC's flow control slows the caller down. Many busy streams get smaller windows,
    because the items of other callers wait behind theirs.
-4. A small item can have a large result, and `apply` never waits for a reader. So one counter has
-   the unsent results of all streams. Above its limit, a stream whose own results exceed its window
-   gets an error instead of each further large result.
+4. A small item can have a large result, and `apply` never waits for a reader. So a window starts
+   small, and grows only while results like the last ones would fit into it. One counter has the
+   unsent results of all streams. Above its limit, a stream whose own results exceed its window gets
+   an error instead of each further large result.
 
-For example, a client sends 5,000 proposals with results of 1 MiB, and does not read. One window of
-them is applied. The node keeps the first results, and replaces the others by errors. The remaining
-proposals wait. A second client has few unsent results, so it loses none, unless one follower
-forwards the proposals of both on its stream.
+For example, a client sends 5,000 proposals with results of 1 MiB, and does not read. One small
+window of them is applied, and the others wait. If many small results have enlarged the window
+before, the node keeps the first large results, and replaces the others by errors. A second client
+has few unsent results, so it loses none, unless one follower forwards the proposals of both.
 
 Members need no place and no turn, and their windows do not shrink. So clients cannot stop the
 replication, or the calls that a follower forwards.
@@ -107,7 +108,8 @@ class Window:
         self._limits = limits
         self._max_items = _MEMBER_ITEMS if is_member else max_items
         self._first_items = first_items
-        self._has_small_results = False
+        #: The size that the sent results allow. Each result adds one item, as in TCP's slow start.
+        self._allowed_items = first_items
         self._is_member = is_member
         #: The number of items that may be in the window now.
         self._size = self._max_items
@@ -155,7 +157,9 @@ class Window:
     def on_sent(self, items: int, result_bytes: int) -> None:
         """Release the items whose results go to gRPC. It holds one message of a stream at most."""
         if items:
-            self._has_small_results = result_bytes // items * self._max_items <= _WINDOW_BYTES
+            fitting = _WINDOW_BYTES * items // max(result_bytes, 1)
+            grown = min(self._allowed_items + items, fitting, self._max_items)
+            self._allowed_items = max(grown, self._first_items)
         self.unanswered -= items
         self._items -= items
         self._unsent_bytes -= result_bytes
@@ -173,6 +177,5 @@ class Window:
         if not self._is_member:
             streams = len(self._limits.busy)
             share = _SHARED_WINDOWS * self._max_items // streams
-            most = self._max_items if self._has_small_results else self._first_items
-            self._size = min(max(share, _MIN_ITEMS), most)
+            self._size = min(max(share, _MIN_ITEMS), self._allowed_items)
             self._max_bytes = _WINDOW_BYTES // streams

@@ -70,7 +70,7 @@ class ProposeSession:
     #: The items in the window of a client.
     WINDOW = 1024
     #: The same until the results have proved small.
-    FIRST_WINDOW = 1024
+    FIRST_WINDOW = 16
 
     def __init__(
         self,
