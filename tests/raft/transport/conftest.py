@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Iterator
 
 import pytest
 
+from raftify.raft.transport.incoming.propose_server import ProposeSession
 from tests.raft.transport.fakes import Machines, Running
 
 
@@ -27,3 +28,9 @@ def silent_address() -> Iterator[str]:
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         yield f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+@pytest.fixture
+def grown_window(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Give each stream the window that it has after many small results."""
+    monkeypatch.setattr(ProposeSession, "FIRST_WINDOW", ProposeSession.WINDOW)

@@ -63,6 +63,7 @@ async def wait_for_held(held: Pending, changed: asyncio.Condition, count: int) -
         await changed.wait_for(lambda: len(held) >= count)
 
 
+@pytest.mark.usefixtures("grown_window")
 async def test_concurrent_proposals_receive_their_own_results(
     one: Running, remote: RemoteNode
 ) -> None:
@@ -86,6 +87,7 @@ async def test_a_result_does_not_need_the_rest_of_its_batch(
         assert await futures[position] == b"%d" % position
 
 
+@pytest.mark.usefixtures("grown_window")
 async def test_a_proposal_needs_no_task(one: Running, remote: RemoteNode) -> None:
     held, changed = hold(one)
     await_first = remote.propose(b"first", timeout=30)
@@ -156,6 +158,7 @@ class TestConnectionLoss:
         assert len(set(map(id, outcomes))) == 10, "one error shared would collect tracebacks"
         await remote.close()
 
+    @pytest.mark.usefixtures("grown_window")
     async def test_the_node_fails_with_proposals_in_flight(
         self, one: Running, remote: RemoteNode
     ) -> None:
@@ -167,6 +170,7 @@ class TestConnectionLoss:
             outcomes = await asyncio.gather(*futures, return_exceptions=True)
         assert {type(o) for o in outcomes} == {OutcomeUnknown}
 
+    @pytest.mark.usefixtures("grown_window")
     async def test_results_before_the_shutdown_are_received(
         self, one: Running, remote: RemoteNode
     ) -> None:

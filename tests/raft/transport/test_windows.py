@@ -254,9 +254,9 @@ class TestWithGrpc:
         one.node.answer = LARGE
         for _ in range(51):
             await faulty.send_message(faulty.call("Query"), b"")
-        await until(lambda: len(one.node.calls) >= 16)
+        await until(lambda: len(one.node.calls) >= 8)
         assert await remote.propose(b"a", timeout=PATIENCE) == b"re:a"
-        assert len(one.node.calls) == 16
+        assert len(one.node.calls) == 8
         assert await RpcClient.query(remote, b"", timeout=PATIENCE) == LARGE  # places are left
         assert await remote.query(b"", timeout=PATIENCE) == LARGE
         await faulty.close()

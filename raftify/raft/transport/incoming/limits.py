@@ -42,7 +42,8 @@ from raftify.raft.transport.interface import CallerRole, VerifiedCaller
 #: - "probe": a health check.
 CallKind = Literal["payload", "call", "queries", "stream", "probe"]
 
-_TURNS_PER_CONNECTION: Final = 16
+#: An unread response of a unary call takes almost three times its size inside gRPC.
+_TURNS_PER_CONNECTION: Final = 8
 #: The items in the window of a member, which forwards the calls of many clients.
 _MEMBER_ITEMS: Final = 4096
 #: The busy streams share the items of this many windows equally.

@@ -163,6 +163,7 @@ async def test_a_slow_node_gets_large_batches_of_proposals(
 
 @pytest.mark.slow
 @pytest.mark.real
+@pytest.mark.usefixtures("grown_window")
 async def test_a_slow_caller_gets_large_batches_of_results(
     one: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
