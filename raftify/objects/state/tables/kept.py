@@ -14,11 +14,9 @@ The codec finds the values for an object that it encodes in one of two ways:
   and under the same names of fields. So `dataclasses.replace` and named tuples keep them. An item
   of a container has no such place, and a record that was deleted has none either.
 
-A new object at a new place gets no values, so the newer release reads its defaults.
-
-The place is wrong for a copy of another record, as in `users[a] = replace(users[b])`: Bob would get
-the fax number of Ann. A copy shares its texts with the original, so the codec can find that. It
-refuses the write if the new object has more in common with the original than with the replaced one.
+A new object at a new place gets no values, so the newer release reads its defaults. A copy is a new
+object. So `users[a] = replace(users[b])` keeps the fax number of `a`, as an `UPDATE` in SQL keeps
+the columns that it does not name.
 
 A caller with release 2 would get the default instead of the number, and could save it later. So
 `KeptValues.withheld` collects the names of the values that a transaction has not shown to the code.
@@ -44,7 +42,7 @@ from typing import Any, Final, NamedTuple, Protocol
 from msgspec import structs
 
 from raftify.objects.values.codec import Codec, unpack
-from raftify.objects.values.forms.basic import Form, Mismatch, TypeLayout, forms_in, pack, wire_of
+from raftify.objects.values.forms.basic import Form, TypeLayout, forms_in, pack, wire_of
 from raftify.objects.values.forms.classes import UNSET, FieldsForm, listed
 from raftify.objects.values.plain import is_fixed_tuple, items_of, members_by_wire
 from raftify.objects.values.shape import Field, Shape
@@ -186,8 +184,6 @@ class KeptValues:
         self._is_read = is_read
         #: The decoded objects by their `id`. A node refers to its object, so the `id` stays unique.
         self._origins: dict[int, _Node] = {}
-        #: The same objects by the `id` of each of their texts, which is the `value` of the node.
-        self._texts: dict[int, _Node] = {}
         self._max_origins = _MIN_ORIGINS
 
     def with_codecs(self, fields: dict[str, Field]) -> dict[str, Field]:
@@ -205,26 +201,24 @@ class KeptValues:
                 self.withheld.add(name)
         if match.layout.kind == "class" and not self._is_read:
             self._origins[id(node.value)] = node
-            for text in _texts_of(node):
-                self._texts[id(text)] = node._replace(value=text)
             if len(self._origins) > self._max_origins:
                 self._forget_unused()
         for _, inner in _inner_nodes(node):
             self.note(inner)
 
     def _forget_unused(self) -> None:
-        """Free the objects to which only `_origins` or `_texts` refers.
+        """Free the objects to which only `_origins` refers.
 
-        A table does not keep its immutable records, so a command can scan any number of them. The
-        count of references of an unused object depends on the version of Python, so a probe
-        measures it. An object comes before its parts, which its deletion releases.
+        A table does not keep its immutable records, so a command can scan any number of them. A
+        named tuple cannot have a weak reference. The count of references of an unused object
+        depends on the version of Python, so a probe measures it. An object comes before its parts,
+        which its deletion releases.
         """
         probe = next(iter(self._origins.values()))._replace(value=[])
         unused = sys.getrefcount(probe.value)
-        for nodes in (self._origins, self._texts):
-            for key in [*nodes]:
-                if sys.getrefcount(nodes[key].value) <= unused:
-                    del nodes[key]
+        for key in [*self._origins]:
+            if sys.getrefcount(self._origins[key].value) <= unused:
+                del self._origins[key]
         self._max_origins = max(_MIN_ORIGINS, 2 * len(self._origins))
 
     def restore(self, node: _Node, replaced: _Node | None, *, is_loose: bool = False) -> None:
@@ -237,7 +231,6 @@ class KeptValues:
         source = self._origins.get(id(node.value))
         if source is None and replaced is not None and replaced.wire == node.wire:
             source = replaced
-            self._check_is_no_copy(node, replaced)
         is_object = node.match.layout.kind == "class"
         places = {}
         if source is not None and is_object:
@@ -251,21 +244,6 @@ class KeptValues:
             }
         for name, inner in _inner_nodes(node):
             self.restore(inner, places.get(name), is_loose=is_loose or not is_object)
-
-    def _check_is_no_copy(self, new: _Node, replaced: _Node) -> None:
-        """Raise Mismatch if `new` would take kept values, but is a copy of another object."""
-        names = [name for name in replaced.match.kept if _has_value(replaced, name)]
-        for text in _texts_of(new) if names else ():
-            original = self._texts.get(id(text))
-            if original is None or _common_fields(new, original) <= _common_fields(new, replaced):
-                continue
-            for name in names:
-                if original.plain.get(name) != replaced.plain[name]:
-                    raise Mismatch(
-                        f"it is a copy of another record, but would get the `{name}` of the record "
-                        "that it replaces. Only a newer release has that field. Move the object "
-                        "itself instead of a copy, or delete the replaced record first"
-                    )
 
 
 class KeptCodec(Codec):
@@ -308,10 +286,7 @@ class KeptCodec(Codec):
         plain = unpack(super().encode(value))
         if node := _node(self._members, value, plain):
             replaced = None if old is None else _node(self._members, None, unpack(old))
-            try:
-                self._kept_values.restore(node, replaced)
-            except Mismatch as error:
-                raise TypeError(error.at(self.place)) from None
+            self._kept_values.restore(node, replaced)
         return pack(plain)
 
 
@@ -364,30 +339,6 @@ def _parts_of(node: _Node) -> Iterator[tuple[str, object, Any]]:
         if str(number) in parts:
             for value, plain in zip(groups[number], items, strict=False):
                 yield str(number), value, plain
-
-
-def _texts_of(node: _Node) -> list[str | bytes]:
-    """Return the fields of an object that a copy shares with it, but an unrelated object does not.
-
-    Python shares small numbers and single letters among all objects, so they prove nothing.
-    """
-    form = node.match.form
-    values = form.take_apart(node.value).values() if isinstance(form, FieldsForm) else ()
-    return [value for value in values if type(value) in (str, bytes) and len(value) > 1]
-
-
-def _common_fields(new: _Node, stored: _Node) -> int:
-    """Return the number of the fields of this release in which two objects have the same value."""
-    return sum(_is_within(value, stored.plain.get(name)) for name, value in new.plain.items())
-
-
-def _is_within(new: Any, stored: Any) -> bool:
-    """Return True if plain data is equal, except for further names in the maps of `stored`."""
-    if type(new) is dict and type(stored) is dict:
-        return all(name in stored and _is_within(new[name], stored[name]) for name in new)
-    if isinstance(new, list | tuple) and isinstance(stored, list | tuple):
-        return len(new) == len(stored) and all(map(_is_within, new, stored))
-    return bool(new == stored)
 
 
 def _has_value(node: _Node, name: str) -> bool:

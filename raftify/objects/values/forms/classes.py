@@ -107,7 +107,7 @@ class Purpose(Enum):
 class Difference(Enum):
     """Says which of two releases lacks a field or a parameter."""
 
-    #: The writer lacks it, so the reader has used the default.
+    #: The writer lacks this field of an object, so the reader has used the default.
     MISSING = 1
     #: The reader lacks it, and has ignored it because the writer has passed the default.
     IGNORED = 2
@@ -303,8 +303,8 @@ class FieldsForm(Form):
             default = attribute.factory()
             values[name] = default if attribute.is_optional else deepcopy(default)
             return
-        # The default of an optional parameter is a sentinel, which no release sends.
-        if not attribute.is_optional:
+        # An omitted parameter only gets its default. A typed dict notes its optional keys itself.
+        if type(self) is not FieldsForm and not attribute.is_optional:
             self._note(Difference.MISSING, [attribute.stored_name])
         if self.has_constructor and IS_FROM_JSON.get():
             return  # the constructor gives the default
