@@ -7,7 +7,6 @@ keys.py        encodes the keys of a table, in their order
 forms/         converts the values of a type hint to plain data and back
 limits.py      checks the limits of records, such as `Field(ge=0)`
 parts.py       finds the mutable objects in a value
-saved.py       saves mutable objects, and restores them in place
 shape.py       the fields of a class, and the description of them that the store keeps
 comparison.py  decides whether a new release can read the stored records
 plain.py       works on the plain data of another release, with layouts instead of classes

@@ -12,9 +12,6 @@ from tests.objects.indexes.sqlite_model import Model
 def test_indexes_answer_like_sqlite(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     if seed % 2:
         monkeypatch.setattr(indexed_table, "_FEW_RECORDS", 0)  # so that records are released
-    skips_records = seed > 3
-    if skips_records:
-        monkeypatch.setattr(indexed_table, "_MANY_RECORDS", 0)
-    model = Model(seed, skips_records=skips_records)
+    model = Model(seed)
     model.run(100)
-    assert model.seen["inner Abort"]
+    assert model.seen["inner command"]

@@ -22,7 +22,6 @@ Invariants:
 - After an effect has begun, a command can delete its job only with `cancel(force=True)`.
 - A new job never deletes a job whose effect has begun, or a dead letter, which is a job that has
   failed finally. If it takes their name, they stay under `REPLACED_PREFIX` and their key.
-- Until `finish`, all changes are entries of dicts, which a failed inner command restores.
 - The arguments are encoded when the job is scheduled, so later changes of them have no effect.
 """
 
@@ -173,7 +172,7 @@ class Scheduled:
     def __init__(self, owner: JobChanges, job: JobRecord) -> None:
         self._owner = owner
         self._job = job
-        owner.put(job.name, job)
+        owner.jobs[job.name] = job
 
     def named(self, name: str) -> Self:
         """Give the job a name for `context().cancel`. It replaces an earlier job with this name.
@@ -198,11 +197,9 @@ class Scheduled:
         old = self._job
         if owner.jobs.get(old.name) is not old:
             raise mistake("this job was replaced or cancelled, or its command has ended")
-        owner.save_item(owner.jobs, old.name)
         del owner.jobs[old.name]
-        owner.save_item(vars(self), "_job")
         self._job = structs.replace(old, **values)
-        owner.put(self._job.name, self._job)
+        owner.jobs[self._job.name] = self._job
 
 
 class ScheduledEffect(Scheduled, Generic[R]):
@@ -270,7 +267,6 @@ class JobChanges:
 
     Args:
         method_of: returns the method of the State class for a function, or None.
-        save_item: is called before an entry of a dict changes; see `Scope.save_item`.
 
     Attributes:
         jobs: the pending jobs by name. None means that the name was cancelled.
@@ -281,21 +277,14 @@ class JobChanges:
         stored: Jobs,
         method_of: Callable[[object], Method | None],
         origin: JobOrigin,
-        save_item: Callable[[dict[Any, Any], object], None],
     ) -> None:
         self.jobs: dict[str, JobRecord | None] = {}
-        self.save_item = save_item
         #: The stored jobs that `cancel` has deleted, by name. `finish` deletes their records.
         self._cancelled: dict[str, JobRecord] = {}
         self._stored = stored
         self._method_of = method_of
         self._origin = origin
         self._count = 0
-
-    def put(self, name: str, job: JobRecord | None) -> None:
-        """Set the pending job with this name."""
-        self.save_item(self.jobs, name)
-        self.jobs[name] = job
 
     def command_of(self, function: object) -> Method:
         """Return the command for `Shop.expire` or `self.expire`. Fail for another object."""
@@ -363,9 +352,8 @@ class JobChanges:
         elif (job := self._stored.get(name)) is not None:
             if job.has_begun and not force:
                 return False
-            self.save_item(self._cancelled, name)
             self._cancelled[name] = job
-        self.put(name, None)
+        self.jobs[name] = None
         return job is not None
 
     def finish(self) -> Jobs:

@@ -69,9 +69,9 @@ def index(
             lowest value. A field of a missing object counts as None. This key and that of the
             record can have about 500 bytes together.
         unique: a command raises NotUnique at its end if it has given two records the same key. So
-            it can swap two keys. An inner command raises at its own end, and the outer one can
-            catch that. A direct change of `Site()` in a test raises at the next call of a method.
-            Any number of records can have the same key with None, as in SQL.
+            it can swap two keys. Only the end of the outermost command counts. A direct change of
+            `Site()` in a test raises at the next call of a method. Any number of records can have
+            the same key with None, as in SQL.
         where: only the records that meet this condition are in the index. It names a `bool`, also
             with `not`, or compares one field with a constant: `lambda u: u.role == Role.ADMIN`.
             `is` works for None, a bool and a member of an enum.

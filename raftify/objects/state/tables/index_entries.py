@@ -6,9 +6,9 @@ index are one range. The value is the length of the key in the index, so that th
 can be found without decoding. For example, the user 7 with the name "a" has the entry
 `prefix 01 61 00 00 81 07` with the value 4.
 
-Entries are no `Table`, because they need less and behave differently. They have no count, a
-savepoint does not undo them, and a loop sees them as they were at its start. For the last rule, a
-running loop keeps its `Overlay`, and the next loop after a change gets a new one.
+Entries are no `Table`, because they need less and behave differently. They have no count, and a
+loop sees them as they were at its start. For that, a running loop keeps its `Overlay`, and the next
+loop after a change gets a new one.
 
 Invariants:
 

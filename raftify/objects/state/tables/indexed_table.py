@@ -12,16 +12,7 @@ A comparison of all used records would make a loop that inserts and looks up in 
 it covers only the records that the table has returned or assigned since the last one, and those to
 which the user's code still refers. The last comparison of a command covers all used records.
 
-A savepoint does not undo entries. It restores the records, and the entries follow them again.
-
-`unique` is checked at the end of a command, so two records can swap their keys. An inner command
-is checked at its end, too, for the keys that it has added. So the outer command can catch
-NotUnique, and the savepoint undoes the inner one.
-
-That check would make a loop of inner commands quadratic if the code refers to many records. So
-above `_MANY_RECORDS`, the start of an inner command *skips* them. A skipped record is compared
-again when it is an argument, when the table returns it, and before a query. A change that is found
-then is not one of the inner command, so only the outermost command checks it.
+`unique` is checked at the end of the transaction, so two records can swap their keys.
 
 Invariants:
 
@@ -35,10 +26,10 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from itertools import islice
 from operator import is_
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from raftify.errors import NotUnique, Upgrading
 from raftify.objects.state.context import MAX_TOUCHED_RECORDS, Scope
@@ -50,12 +41,8 @@ from raftify.objects.state.tables.table import _DELETED, K, Table, V
 from raftify.objects.store.records import after_prefix
 from raftify.objects.values.shape import Field
 
-R = TypeVar("R")
-
 #: Up to this number of records, comparing them is cheaper than asking if the code refers to them.
 _FEW_RECORDS: Final = 16
-#: Above this number, a comparison of all records at each inner command would be too slow.
-_MANY_RECORDS: Final = 100
 #: Ends the error for a command that is too large, if its class has an index.
 ENTRIES_COUNT: Final = (
     ". But the entries of indexes count, too, and `delete_range` with a bound deletes each of "
@@ -89,20 +76,14 @@ class IndexedTable(Table[K, V]):
         super()._reset()
         #: The parts for each index, by stored key. None stands for a missing record.
         self._parts: dict[bytes, list[Parts] | None] = {}
-        #: The records that were returned, assigned, deleted or restored since their comparison.
+        #: The records that were returned, assigned or deleted since their comparison.
         self._touched: set[bytes] = set()
         #: The mutable records to which the user's code may still refer.
         self._held: set[bytes] = set()
-        #: Like `_held`, but inner commands do not compare them.
-        self._skipped: set[bytes] = set()
-        #: The key of each skipped object by its `id`. An old item costs only a comparison.
-        self._skipped_ids: dict[int, bytes] = {}
         #: The size of `_held` at which `_release` runs next.
         self._max_held = _FEW_RECORDS
         #: The keys that were added to unique indexes, and that are not checked yet.
         self._unchecked: list[tuple[Entries, bytes]] = []
-        #: Like `_unchecked`, for the changes of skipped records.
-        self._deferred: list[tuple[Entries, bytes]] = []
         self._is_cleared = False
         for entries in self._entries.values():
             entries.restart(is_cleared=False)
@@ -110,14 +91,10 @@ class IndexedTable(Table[K, V]):
     def _pack(self, key: object) -> bytes:
         packed = super()._pack(key)
         if packed in self._values:  # a lookup returns this object without a further call
-            if packed in self._skipped:
-                self._catch_up([packed])
             self._touched.add(packed)
         return packed
 
     def _use(self, packed: bytes) -> V:
-        if packed in self._skipped:
-            self._catch_up([packed])
         self._touched.add(packed)
         return super()._use(packed)
 
@@ -134,21 +111,13 @@ class IndexedTable(Table[K, V]):
         self._touched.add(packed)
         return exists
 
-    def _restore_record(self, packed: bytes, value: object, serial: int | None, added: int) -> None:
-        super()._restore_record(packed, value, serial, added)
-        self._touched.add(packed)
-
     def delete_range(self, start: K | None = None, stop: K | None = None) -> int:
         """Like `Table.delete_range`. With a bound, each deleted entry is a change in the log."""
-        savepoints = self._scope.savepoints
         if start is None and stop is None:
             range_count = len(self._ranges)
             count = super().delete_range()
             if len(self._ranges) > range_count:
-                if savepoints is not None:
-                    used = self._touched | self._parts.keys()
-                    savepoints.on_rollback(self._undo_clear, used, self._is_cleared)
-                self._restart(set(), is_cleared=True)
+                self._clear_entries()
             return count
         keys = []
         if not self._scope.is_read:
@@ -161,26 +130,17 @@ class IndexedTable(Table[K, V]):
                         "the indexes: use `context().for_each`, or `clear`"
                     )
         count = super().delete_range(start, stop)
-        self._touch(keys)
-        if savepoints is not None:
-            savepoints.on_rollback(self._touch, keys)
+        self._touched.update(keys)
         return count
 
-    def _touch(self, keys: Iterable[bytes]) -> None:
-        self._touched.update(keys)
-
-    def _undo_clear(self, used: set[bytes], was_cleared: bool) -> None:  # noqa: FBT001 - an undo
-        self._restart(used | self._touched | self._parts.keys(), is_cleared=was_cleared)
-
-    def _restart(self, touched: set[bytes], *, is_cleared: bool) -> None:
-        """Forget the changes of the entries. They follow the `touched` records again."""
-        self._is_cleared = is_cleared
+    def _clear_entries(self) -> None:
+        """Delete all entries, after all records were deleted."""
+        self._is_cleared = True
         self._parts = {}
-        self._touched = touched
+        self._touched = set()
         self._held = set()
-        self._skipped = set()
         for index in self._indexes:
-            self._entries_of(index).restart(is_cleared=is_cleared)
+            self._entries_of(index).restart(is_cleared=True)
 
     def _entries_of(self, index: IndexDefinition) -> Entries:
         entries = self._entries.get(index.identity)
@@ -207,50 +167,22 @@ class IndexedTable(Table[K, V]):
 
     def _follow(self) -> None:
         """Make the entries equal to the records that the code can have changed."""
-        if self._skipped:
-            self._catch_up(self._skipped)
-        self._follow_recent()
-
-    def _follow_recent(self) -> None:
-        """Like `_follow`, without the skipped records."""
         if self._touched or self._held:
             self._touched |= self._held
             self._follow_touched()
             if len(self._held) > self._max_held:
                 self._release()
 
-    def _begin_inner_command(self, arguments: Iterable[object]) -> int:
-        """Follow the changes of the calling command. Return the argument for `_check_unique`."""
-        self._follow_recent()
-        if self._skipped or len(self._held) > _MANY_RECORDS:
-            self._skipped_ids |= {id(self._values[packed]): packed for packed in self._held}
-            self._skipped |= self._held
-            self._held = set()
-            self._catch_up([self._skipped_ids.get(id(value), b"") for value in arguments])
-        return len(self._unchecked)
-
-    def _catch_up(self, keys: Iterable[bytes]) -> None:
-        """Follow the skipped records among `keys`, which the running command has not changed."""
-        found = self._skipped.intersection(keys)
-        start = len(self._unchecked)
-        self._follow_records(found)
-        self._skipped -= found
-        self._deferred += self._unchecked[start:]
-        del self._unchecked[start:]
-
     def _follow_touched(self) -> None:
-        self._follow_records(self._touched)
-        self._touched.clear()
-
-    def _follow_records(self, keys: set[bytes]) -> None:
         is_mutable = not self._field.codec.is_immutable
         # In order, so that equal commands give equal entries of the log, and equal errors.
-        for packed in sorted(keys):
+        for packed in sorted(self._touched):
             self._follow_record(packed)
             if is_mutable and self._values.get(packed, _DELETED) is not _DELETED:
                 self._held.add(packed)
             else:
                 self._held.discard(packed)
+        self._touched.clear()
 
     def _release(self) -> None:
         """Stop comparing the records that the code can reach only through this table."""
@@ -368,12 +300,11 @@ class IndexedTable(Table[K, V]):
                 "it, and then one with it"
             )
 
-    def _check_unique(self, start: int = 0) -> None:
-        """Raise NotUnique if two records have one of the keys in `_unchecked[start:]`."""
-        stop = len(self._unchecked)
-        for entries, key in dict.fromkeys(self._unchecked[start:]):
-            found = self._duplicate(entries, key)
-            if found and not entries.index.allows_duplicates(key):
+    def _check_unique(self) -> None:
+        """Raise NotUnique if two records have one of the keys in `_unchecked`."""
+        for entries, key in dict.fromkeys(self._unchecked):
+            found = self._first_two(entries, key)
+            if len(found) == 2 and not entries.index.allows_duplicates(key):
                 for entry in found:
                     self._check_not_damaged(entries, entry)
                 first, second = (self._field.place(self._stored_key(entry)) for entry in found)
@@ -381,16 +312,7 @@ class IndexedTable(Table[K, V]):
                     f"{first} and {second} would have the same key in the unique index "
                     f"{entries.index.place}"
                 )
-        del self._unchecked[start:stop]
-
-    def _duplicate(self, entries: Entries, key: bytes) -> list[IndexEntry] | None:
-        """Return the entries of two records that have `key` now, or None."""
-        while len(found := self._first_two(entries, key)) == 2:
-            keys = [*map(self._stored_key, found)]
-            if self._skipped.isdisjoint(keys):
-                return found
-            self._catch_up(keys)  # the entry of a skipped record can be old
-        return None
+        self._unchecked.clear()
 
     def _stored_key(self, entry: IndexEntry) -> bytes:
         return self._field.prefix + entry.record_key
@@ -404,8 +326,6 @@ class IndexedTable(Table[K, V]):
         """Also pass the changed entries to `add`. Raise NotUnique."""
         self._touched.update(self._values)
         self._follow_touched()
-        self._unchecked += self._deferred
-        self._deferred = []
         self._check_unique()
         super()._collect(add)
         for entries in self._entries.values():
@@ -414,32 +334,3 @@ class IndexedTable(Table[K, V]):
     def _deleted_ranges(self) -> list[tuple[bytes, bytes]]:
         cleared = [span for entries in self._entries.values() for span in entries.ranges()]
         return self._ranges + cleared
-
-
-def call_with_unique_check(
-    tables: Mapping[str, Table[Any, Any]],
-    function: Callable[..., R],
-    /,
-    *args: object,
-    **kwargs: object,
-) -> R:
-    """Return the result of an inner command. Raise NotUnique if it has added a duplicate.
-
-    Args:
-        tables: those that the transaction has used. The command can add further ones.
-    """
-    # No `try` or `with` here: `Savepoints` would take it for one that can catch an exception.
-    starts = {}
-    for name, table in tables.items():
-        if isinstance(table, IndexedTable) and _has_unique(table):
-            starts[name] = table._begin_inner_command([*args, *kwargs.values()])
-    result = function(*args, **kwargs)
-    for name, table in tables.items():
-        if isinstance(table, IndexedTable) and _has_unique(table):
-            table._follow_recent()
-            table._check_unique(starts.get(name, 0))
-    return result
-
-
-def _has_unique(table: IndexedTable[Any, Any]) -> bool:
-    return any(index.is_unique for index in table._indexes)

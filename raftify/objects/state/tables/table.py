@@ -20,10 +20,6 @@ inserted key. For all other keys, it returns the stored bytes.
 `delete_range` and `clear` are stored as one range. The number of records is a separate record, so
 `len` needs no scan. To keep that number right, `delete_range` with a bound reads its records.
 
-While an inner command runs, the table passes each mutable object that it returns to the savepoint
-(`savepoints.py`), and records how to undo each assignment, deletion and range. An undone assignment
-or deletion keeps its key in `_values`. So code that follows `_values` sees it as one more change.
-
 Invariants:
 
 - For a key in `_values`, that entry is the current value. The store and the overlay may be older.
@@ -74,8 +70,6 @@ _Text = TypeVar("_Text", str, bytes)
 
 #: Replaces the value of a deleted key in `Table._values`.
 _DELETED: Final = object()
-#: Stands for the stored value of a key that is not in `Table._values`.
-_STORED: Final = object()
 #: The number of records that `repr` shows.
 _SHOWN_RECORDS: Final = 20
 
@@ -160,7 +154,7 @@ class Table(MutableMapping[K, V]):
         if packed in self._values:
             value: V = self._values[packed]
             if value is not _DELETED:
-                return value if self._scope.savepoints is None else self._use(packed)
+                return value
         elif (data := self._read(packed)) is not None:
             return self._load(packed, data)
         raise KeyError(key)
@@ -342,7 +336,6 @@ class Table(MutableMapping[K, V]):
         if self._scope.is_read:
             self._scope.refuse_change(self._field.codec.place)
         self._scope.touch(0)
-        freed = self._freed
         if start is None and stop is None:
             count = len(self)
             # The table can be empty because this transaction has deleted each key. These deletions
@@ -350,24 +343,18 @@ class Table(MutableMapping[K, V]):
             has_effect = bool(count or self._values)
             # The records are not read, but each one has at least the prefix of the table.
             self._freed = self._length * len(low)
-            removed = self._values.copy()
             self._values.clear()
         else:
             count = 0
-            removed = {}
             for packed, data in self._walk(low, high, reverse=False):
                 old: bytes | None = data
                 if packed in self._values:
                     old = self._old[packed]
-                    removed[packed] = self._values.pop(packed)
+                    del self._values[packed]
                 self._freed += 0 if old is None else len(packed) + len(old)
                 count += 1
             has_effect = count > 0
         if has_effect:
-            if savepoints := self._scope.savepoints:
-                stored = {packed: self._old[packed] for packed in removed}
-                counts = len(self._ranges), self._added, freed
-                savepoints.on_rollback(self._restore_range, removed, stored, *counts)
             self._sync().update(Changes(ranges=[(low, high)]))
             self._ranges.append((low, high))
             self._added -= count
@@ -432,76 +419,23 @@ class Table(MutableMapping[K, V]):
             scope.touch(len(data))
             self._values[packed] = value
             self._old[packed] = data
-            if scope.savepoints is not None:
-                scope.savepoints.save_decoded(value)
         return value
 
     def _use(self, packed: bytes) -> V:
-        """Return the value of a key in `_values`, which an inner command can now change."""
+        """Return the value of a key in `_values`. An `IndexedTable` notes this use."""
         value: V = self._values[packed]
-        if self._scope.savepoints is not None and not self._field.codec.is_immutable:
-            self._scope.savepoints.save(value)
         return value
 
     def _prepare_write(self, packed: bytes) -> bool:
         """Remember the stored bytes of a key before it is changed. Return True if it exists."""
         if self._scope.is_read:
             self._scope.refuse_change(self._field.place(packed))
-        value = self._values.get(packed, _STORED)
-        exists = value is not _DELETED
-        if value is _STORED:
-            old = self._read(packed)
-            self._scope.touch(len(old or b""))
-            self._old[packed] = old
-            exists = old is not None
-        if self._scope.savepoints is not None:
-            earlier = value, self._created.get(packed), self._added
-            self._scope.savepoints.on_rollback(self._restore_record, packed, *earlier)
-        return exists
-
-    def _restore_record(self, packed: bytes, value: object, serial: int | None, added: int) -> None:
-        """Undo an assignment or a deletion. The arguments describe the table before it."""
-        if value is _STORED:
-            old = self._old[packed]
-            value = _DELETED if old is None else self._field.codec.decode(old)
-        self._values[packed] = value
-        if serial is None:
-            self._created.pop(packed, None)
-        else:
-            self._created[packed] = serial
-        if added != self._added:
-            self._unsynced[packed] = None if value is _DELETED else b""
-            self._version += 1
-            self._added = added
-
-    def _restore_range(
-        self,
-        removed: dict[bytes, Any],
-        stored: dict[bytes, bytes | None],
-        range_count: int,
-        added: int,
-        freed: int,
-    ) -> None:
-        """Undo `delete_range`, after all later changes. The numbers are those from before it.
-
-        Args:
-            removed, stored: the entries that it has removed from `_values`, and those of `_old`.
-        """
-        values = self._values
-        # An undone insertion into the range has left a deletion, which would hide a stored record.
-        for packed in [key for key in values if values[key] is _DELETED and self._old[key] is None]:
-            del values[packed]
-        values.update(removed)
-        self._old.update(stored)
-        del self._ranges[range_count:]
-        self._added = added
-        self._freed = freed
-        # An overlay cannot forget a range, so build a new one.
-        self._overlay = Overlay(self._scope.view)
-        self._overlay.update(Changes(ranges=self._ranges))
-        self._unsynced = {key: None if values[key] is _DELETED else b"" for key in values}
-        self._last = b"", None
-        self._version += 1
+        if packed in self._values:
+            return self._values[packed] is not _DELETED
+        old = self._read(packed)
+        self._scope.touch(len(old or b""))
+        self._old[packed] = old
+        return old is not None
 
     def _sync(self) -> Overlay:
         """Pass the latest insertions and deletions to the overlay, and return the overlay."""
