@@ -20,11 +20,11 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from types import CodeType, FunctionType, GenericAlias, ModuleType
+from types import FunctionType, GenericAlias, ModuleType
 from typing import TYPE_CHECKING, Any, ClassVar, NamedTuple, TypeVar
 
 from raftify.errors import ConfigError
@@ -98,7 +98,8 @@ class Migration(State):
 
     A migration declares the fields that it uses, with the types that they have in its version. The
     other fields stay as they are. It runs the methods with `each` in their order, and then
-    `finish`. An empty migration only keeps older releases from running.
+    `finish`. The name of each other method begins with an underscore. An empty migration only keeps
+    older releases from running.
 
     A site stores the name of the class with its version, and refuses a release that has another
     migration for that version. So a rename needs `StoredAs`.
@@ -142,7 +143,7 @@ class Migration(State):
         functions = [value for value in values if isinstance(value, FunctionType)]
         methods = [vars(f)["_raftify_each"] for f in functions if "_raftify_each" in vars(f)]
         _check_method(cls.finish, "`finish`", "no parameter", (0,))
-        _check_all_methods_run(cls, functions)
+        _check_all_methods_run(cls)
         cls._raftify_drops = drops
         cls._raftify_methods = tuple(methods)
         cls._raftify_code = _digest_of_code(cls, functions)
@@ -243,28 +244,20 @@ def _check_method(function: Any, what: str, wanted: str, counts: tuple[int, ...]
     )
 
 
-def _check_all_methods_run(kind: type, functions: list[FunctionType]) -> None:
-    """Raise ConfigError for a public method that nothing calls. It has probably lost its `each`.
+def _check_all_methods_run(kind: type) -> None:
+    """Raise ConfigError for a public method that is not `finish`, and has no `each`.
 
-    The upgrade would succeed without its work, and the migration would never run again.
+    If the decorator was forgotten, the upgrade would succeed without the work of that method, and
+    the migration would never run again.
     """
-    used = {name for function in functions for name in _names_in(inspect.unwrap(function).__code__)}
     for name, value in vars(kind).items():
         if not isinstance(value, FunctionType) or name.startswith("_") or name == "finish":
             continue
-        if name not in used and "_raftify_each" not in vars(value):
+        if "_raftify_each" not in vars(value):
             raise ConfigError(
-                f"{kind.__name__}.{name} would never run. Add @each, or name it `finish` if it "
-                f"runs once. If other code calls it, name it `_{name}`"
+                f"an upgrade does not call {kind.__name__}.{name}. Add @each, or name it `finish` "
+                f"if it runs once. If it is a helper, name it `_{name}`"
             )
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    """Yield the names of the attributes and globals in a function and in its inner functions."""
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)
 
 
 def _digest_of_code(kind: type, functions: list[FunctionType]) -> bytes:

@@ -72,9 +72,8 @@ def index(
             it can swap two keys. Only the end of the outermost command counts. A direct change of
             `Site()` in a test raises at the next call of a method. Any number of records can have
             the same key with None, as in SQL.
-        where: only the records that meet this condition are in the index. It names a `bool`, also
-            with `not`, or compares one field with a constant: `lambda u: u.role == Role.ADMIN`.
-            `is` works for None, a bool and a member of an enum.
+        where: only the records that meet this condition are in the index. It names a `bool`, or
+            compares one field with a constant by `==`: `lambda u: u.role == Role.ADMIN`.
 
     Raises:
         ConfigError: when the class is defined, if a function does more than that, or if the hint

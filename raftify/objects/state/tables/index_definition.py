@@ -17,8 +17,7 @@ them, and notice a change of the record by comparing identities.
 Invariants:
 
 - A function that does more than name fields raises ConfigError. Python cannot intercept `is`, `or`
-  and calls, so its bytecode is examined, too. A single `is` or `not` is read from the bytecode, and
-  gives the same identity as `==`.
+  and calls, so a function with such an instruction is refused before it runs.
 - A record and its decoded copy have the same key in the index.
 - No error contains a value of a record, which may be private.
 """
@@ -27,7 +26,6 @@ from __future__ import annotations
 
 import dis
 import inspect
-import re
 from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass
 from enum import Enum
@@ -56,11 +54,6 @@ PREFIX_BYTES: Final = 6
 MAX_ENTRY_BYTES: Final = MAX_KEY_BYTES - PREFIX_BYTES
 #: Parts of the names of the instructions whose effect a `_Path` cannot see.
 _HIDDEN_OPERATIONS: Final = ("JUMP", "CALL", "IS_OP", "NOT", "CONTAINS", "FORMAT")
-#: The instructions of `not o.a.b` and of `o.a.b is X.Y`, in Python 3.11 to 3.14.
-_IS_OR_NOT: Final = re.compile(
-    r"(COPY_FREE_VARS )?RESUME LOAD_FAST(_BORROW)? (LOAD_ATTR )+"
-    r"((TO_BOOL )?UNARY_NOT|LOAD_(CONST|GLOBAL|DEREF) (LOAD_ATTR )*IS_OP) RETURN_VALUE"
-)
 
 
 class IndexDeclaration:
@@ -112,8 +105,6 @@ class _Path:
 class _Equals:
     path: _Path
     value: object
-    #: The code has `not`, and `value` is False.
-    is_negation: bool = False
 
 
 class _Column(NamedTuple):
@@ -122,14 +113,12 @@ class _Column(NamedTuple):
     Attributes:
         hint: its type without None.
         members: those of its enum by value, if the field can hold such a value. Otherwise empty.
-        can_be_none: the field, or an object on the way to it, is optional.
     """
 
     names: tuple[str, ...]
     stored_name: str
     hint: Any
     members: dict[object, Enum]
-    can_be_none: bool
 
 
 class IndexDefinition:
@@ -206,7 +195,6 @@ class IndexDefinition:
         if not isinstance(path, _Path):
             raise _not_only_fields(self.place)
         hint = without_none(self.table.codec.hint, self.place)
-        can_be_none = hint != plain_hint(self.table.codec.hint, self.place)
         stored_names = []
         holds_values = False
         for name in path._raftify_names:
@@ -221,25 +209,18 @@ class IndexDefinition:
                 )
             declared, stored_name = split_alias(hints[name], name, self.place)
             hint = without_none(declared, self.place)
-            can_be_none = can_be_none or hint != plain_hint(declared, self.place)
             stored_names.append(stored_name)
         members = {}
         if holds_values and isinstance(hint, type) and issubclass(hint, Enum):
             members = {member.value: member for member in hint}
         if hint in (int | float, int | float | None):
             hint = float  # it accepts an int, too
-        return _Column(path._raftify_names, ".".join(stored_names), hint, members, can_be_none)
+        return _Column(path._raftify_names, ".".join(stored_names), hint, members)
 
     def _condition(self, traced: object) -> tuple[_Column, object]:
         """Return the field that the result of `where` names, and the value that it must have."""
         if isinstance(traced, _Equals):
-            column = self._column(traced.path)
-            if traced.is_negation and (column.hint is not bool or column.can_be_none):
-                raise ConfigError(
-                    f"{self.place}: `not` in `where` needs a bool that cannot be None. Compare "
-                    "the field with one value, as in `is False` or `is None`"
-                )
-            return column, traced.value
+            return self._column(traced.path), traced.value
         column = self._column(traced)
         if column.hint is not bool:
             raise ConfigError(f"{self.place}: `where` must name a bool, or use `==`")
@@ -374,45 +355,21 @@ def _trace(function: Callable[[Any], object], place: str) -> Any:
     if not inspect.isfunction(function):
         raise _not_only_fields(place)
     operations = " ".join(each.opname for each in dis.get_instructions(function))
-    is_readable = _IS_OR_NOT.fullmatch(operations) and function.__code__.co_argcount == 1
-    if not is_readable and any(word in operations for word in _HIDDEN_OPERATIONS):
+    if any(word in operations for word in _HIDDEN_OPERATIONS):
         raise _not_only_fields(place)
     try:
-        traced = function(_Path())
+        return function(_Path())
     except TypeError:
         raise _not_only_fields(place) from None
     except NameError as error:
         # With the NameError as its context, the class is defined again at its first use.
         raise ConfigError(f"{place}: {error}") from None
-    return _read_condition(function, place) if is_readable else traced
-
-
-def _read_condition(function: Callable[[Any], object], place: str) -> _Equals:
-    """Return the condition of a function that matches `_IS_OR_NOT`, or raise ConfigError."""
-    variables = inspect.getclosurevars(function)
-    names = {**variables.builtins, **variables.globals, **variables.nonlocals}
-    path = _Path()
-    value: object = False  # for `not`
-    has_operand = False
-    for instruction in dis.get_instructions(function):
-        argument = instruction.argval
-        if instruction.opname in ("LOAD_CONST", "LOAD_GLOBAL", "LOAD_DEREF"):
-            value = argument if instruction.opname == "LOAD_CONST" else names[argument]
-            has_operand = True
-        elif instruction.opname == "LOAD_ATTR" and has_operand:
-            value = getattr(value, argument)
-        elif instruction.opname == "LOAD_ATTR":
-            path = getattr(path, argument)
-        elif instruction.opname == "IS_OP" and instruction.arg:  # `is not`
-            raise _not_only_fields(place)
-    if not isinstance(value, bool | Enum | None):  # only for these, `is` means the same as `==`
-        raise _not_only_fields(place)
-    return _Equals(path, value, is_negation=not has_operand)
 
 
 def _not_only_fields(place: str) -> ConfigError:
     return ConfigError(
         f"{place} can only name fields, as in `lambda user: (user.team, user.age)`, because its "
         "entries are stored and code can change. `where` names a bool, or compares one field with "
-        "a constant by `==` or `is`. Store a computed value in a field"
+        "a constant by `==`: write `== None` instead of `is None`, and `== False` instead of "
+        "`not`. Store a computed value in a field"
     )

@@ -46,7 +46,7 @@ from enum import Enum
 from functools import partial
 from inspect import isabstract
 from pathlib import Path, PurePath
-from types import FunctionType, NoneType, UnionType
+from types import CodeType, FunctionType, NoneType, UnionType
 from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar, get_args, get_origin
 
 from raftify.errors import ConfigError
@@ -582,9 +582,8 @@ def _is_constant(factory: Any) -> bool:
     constructor.
     """
     if isinstance(factory, FunctionType):
-        code = factory.__code__
-        has_inner_code = any(isinstance(constant, type(code)) for constant in code.co_consts)
-        return not (code.co_names or code.co_freevars or code.co_argcount or has_inner_code)
+        has_inputs = factory.__closure__ or factory.__kwdefaults__ or factory.__code__.co_argcount
+        return not (has_inputs or _uses_names(factory.__code__))
     if not isinstance(factory, type) or hasattr(factory, "__post_init__"):
         return (get_origin(factory) or factory) in _EMPTY
     if dataclasses.is_dataclass(factory) or hasattr(factory, "__pydantic_root_model__"):
@@ -593,6 +592,15 @@ def _is_constant(factory: Any) -> bool:
             field.default is not MISSING or _is_constant(field.factory) for field in fields
         )
     return factory in (*_EMPTY, str, bytes, bytearray, int, float, bool)
+
+
+def _uses_names(code: CodeType) -> bool:
+    """Return True if `code` or its inner code uses a global, an attribute or an import.
+
+    A comprehension is inner code only before Python 3.12. The result must not depend on that.
+    """
+    inner = [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return bool(code.co_names) or any(map(_uses_names, inner))
 
 
 def _unsupported(hint: Any, place: str) -> ConfigError:
