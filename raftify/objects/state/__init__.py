@@ -3,7 +3,7 @@
 state.py        `State`, `command` and `query`
 memory.py       the records of an instance that a test creates
 transaction.py  runs a command or a read, and collects the changes
-checks.py       finds a read that changes the state, an object in two places, and similar faults
+checks.py       finds a read that changes the state, a record in two places, and similar faults
 definition.py   the fields and methods of a class
 environment.py  the decimal settings and context variables that the code of a class finds
 bases/          `Locks` and `Migration`

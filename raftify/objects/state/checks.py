@@ -7,8 +7,9 @@ stored. So the transaction fails in these cases:
   `self.next_id += 1` would get the same id. An assignment or a deletion fails at once. A change in
   place is found by encoding each object again, when the read frees it or ends (`LoadedRecords`).
   A record that a query returns is encoded only once, because its result has those bytes.
-- **A command stores one mutable object in two places.** After `self.history[n] = order`, the next
-  command would get two orders, and change only one of them (`describe_shared`).
+- **A command stores one mutable object as two records.** After `self.history[n] = self.orders[n]`,
+  the next command would get two orders, and change only one of them (`describe_shared`). Records
+  can share a part, as after `dataclasses.replace`. Each one stores the value of that part.
 - **A command breaks a limit**, such as `Field(ge=0)`. The class promises the limit to each reader
   of the record (`describe_violation`).
 - **A command changes a class attribute**, such as a `ClassVar` list. Only the process that runs
@@ -173,20 +174,21 @@ class LoadedRecords:
         self._room += len(records) * _OBJECT_BYTES
 
 
-def describe_shared(records: Iterable[Record]) -> str:
-    """Return the error text for `records`, in which one mutable object occurs twice."""
-    places: dict[int, str] = {}
-    for field, key, value, _, _ in records:
-        for place, part in field.codec.parts.with_paths(value, field.place(key)):
-            if id(part) in places:
+def describe_shared(records: Iterable[Record]) -> str | None:
+    """Return the error text if two of `records` are the same mutable object, or None."""
+    seen: dict[int, Record] = {}
+    for record in records:
+        if record.field.codec.parts.is_mutable(record.value):
+            first = seen.setdefault(id(record.value), record)
+            if first is not record:
                 return (
-                    f"the same {type(part).__name__} is in {places[id(part)]} and in {place}. The "
-                    "next command would get two objects, and a change of one would not reach the "
-                    "other. Store `copy.deepcopy(...)` in one place, or store the object once and "
-                    "refer to it by its key"
+                    f"the same {type(record.value).__name__} is in {first.field.place(first.key)} "
+                    f"and in {record.field.place(record.key)}. The next command would get two "
+                    "objects, and a change of one would not reach the other. Store "
+                    "`copy.deepcopy(...)` in one place, or store the object once and refer to it "
+                    "by its key"
                 )
-            places[id(part)] = place
-    raise AssertionError("no object occurs twice")
+    return None
 
 
 def describe_violation(records: Iterable[Record]) -> str | None:

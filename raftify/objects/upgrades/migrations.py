@@ -3,8 +3,8 @@
 A step runs like a command of the migration's class, so it has the same checks and the same
 environment. But its fields have the staged prefixes, and it calls the method for many records.
 
-Some failures appear only at the end of a transaction: its size, a value of a wrong type, or an
-object in two places. The step then runs again with half of the records. For example, each record
+Some failures appear only at the end of a transaction: its size, a value of a wrong type, or a
+record in two places. The step then runs again with half of the records. For example, each record
 grows to 300 KB, so the steps shrink to six records. Or record 700 gets a value of a wrong type, so
 the steps shrink until one consists of that record, and the refusal can name its key.
 

@@ -84,8 +84,8 @@ class Table(MutableMapping[K, V]):
     `bytes`, numbers, `UUID`, dates, enums, and tuples of them, with at most about 500 bytes.
 
     - A command can change a value in place: `self.accounts[name].balance += 1`.
-    - Each record is stored separately, so a command fails if it stores one mutable object in two
-      places. Store a key, or `copy.deepcopy(value)`.
+    - Records are stored by value. Two records can share a part, such as a list, until the command
+      ends. It fails if two whole records are one mutable object: store a key, or a copy.
     - A read fails if it changes the table or a value. It can scan any number of records.
     - A loop can change the table. It visits the keys that existed at its start, and that were not
       deleted since.
