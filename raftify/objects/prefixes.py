@@ -36,9 +36,6 @@ FENCE_PREFIX: Final = b"\xc1f"
 #: Begins an operator's request to retry, drop or resume jobs. An encoded `Operate` follows,
 #: or the `Survived` of a former leader.
 OPERATE_PREFIX: Final = b"\xc1jobs"
-#: Precedes the header of the session in an administrator's request to replace or delete a record.
-#: An encoded `Correction` follows that header.
-CORRECTION_PREFIX: Final = b"\xc1correct"
 #: Begins the query or an administrator's request for a page of records, and its response. A
 #: `PageRequest` or a `RecordPage` follows.
 PAGE_PREFIX: Final = b"\xc1records"

@@ -4,7 +4,7 @@
 `ServiceCalls.serve`:
 
 - A request goes to the leader's `Pipeline`. It is a command, or an operator's request to retry,
-  drop or resume jobs (timers and effects), or to correct a record. An operator's request for a page
+  drop or resume jobs (timers and effects). An operator's request for a page
   of records, which can show the arguments of jobs, goes to `Reads`.
 - A query goes to `Reads`, on any member. It is a method with @query, the list of the methods, or a
   page of records for a tool. With child processes, a second `Reads` runs the methods in them. The
@@ -66,12 +66,10 @@ from raftify.objects.jobs.operation import checked_step, pause_at_start, report_
 from raftify.objects.jobs.survival import SurvivalReports
 from raftify.objects.jobs.workers.due_jobs import DueJobs
 from raftify.objects.leader.clocks import MemberClocks
-from raftify.objects.leader.corrections.admission import admit_correction
 from raftify.objects.leader.executor import MAX_ENTRY_BYTES
 from raftify.objects.leader.pipeline import Pipeline
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
 from raftify.objects.prefixes import (
-    CORRECTION_PREFIX,
     DUE_JOBS_PREFIX,
     EMPTY_QUERY,
     JSON_PREFIX,
@@ -295,9 +293,6 @@ class MemberService:
             return self._answer_administrator(data)
         if data.startswith(RELAY_PREFIX):
             return self._answer_relayed(data[len(RELAY_PREFIX) :], caller, deadline)
-        if data.startswith(CORRECTION_PREFIX):
-            shape = self._raft.state_machine().shape
-            return admit_correction(data, caller, shape, self._pipeline.correct, self._logger)
         if data.startswith(WORK_PREFIX) and (pause := self._pipeline.scheduler.pending_pause):
             return self._request_after(pause, data, caller)
         return self._pipeline.request(data, caller)

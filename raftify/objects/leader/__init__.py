@@ -3,7 +3,6 @@
 pipeline.py    on the event loop: queues the requests, appends the entries, answers the callers
 executor.py    runs a batch of requests as transactions, and returns their entry
 calls/         calls with JSON, and calls through a held lock
-corrections/   an administrator replaces or deletes one record
 pauses.py      delays the calls of a command that hangs or crashes again and again
 turns.py       gives callers and operators their turn between slow timers
 watchdog.py    reports a member whose executor completes no job
