@@ -88,18 +88,15 @@ def confirm(question: str) -> None:
 
 
 def print_json(value: object) -> None:
-    """Print `value` as one line of JSON."""
-    sys.stdout.write(json_text(value) + "\n")
-
-
-def json_text(value: object, indent: int | None = None) -> str:
-    """Return `value` as JSON for standard output.
+    """Print `value` as one line of JSON.
 
     Characters outside ASCII are escaped if the output is not UTF-8, or if one is not printable.
     """
     is_utf8 = sys.stdout.encoding.lower().replace("-", "") == "utf8"
-    text = json.dumps(value, ensure_ascii=not is_utf8, indent=indent)
-    return text if text.replace("\n", "").isprintable() else json.dumps(value, indent=indent)
+    text = json.dumps(value, ensure_ascii=not is_utf8)
+    if not text.isprintable():
+        text = json.dumps(value)
+    sys.stdout.write(text + "\n")
 
 
 def print_result(values: Json, text: str, *, raw: bool) -> None:

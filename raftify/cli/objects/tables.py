@@ -147,7 +147,7 @@ def shape_of(page: RecordPage) -> Shape:
     return Shape.decode(page.shape)
 
 
-def complete_shape(page: RecordPage) -> Shape:
+def _complete_shape(page: RecordPage) -> Shape:
     """Like `shape_of`. Raise Upgrading if a table lacks records, because they are being moved."""
     shape = shape_of(page)
     if shape.moves:
@@ -166,7 +166,7 @@ async def _describe_tables(arguments: argparse.Namespace) -> None:
         while page.has_more and page.records:
             page = await read(PageRequest(low=page.records[-1][0] + b"\0"))
             counts.update(page.records)
-    shape = complete_shape(page)
+    shape = _complete_shape(page)
     # The counts come from the network, and `int` would raise ValueError for other bytes.
     if not all(count.isdigit() and len(count) <= 20 for count in counts.values()):
         raise MalformedMessage("cannot decode the numbers of the records")
@@ -189,7 +189,7 @@ async def _describe_tables(arguments: argparse.Namespace) -> None:
 async def _describe_records(arguments: argparse.Namespace) -> None:
     async with open_source(arguments) as read:
         first = await read(PageRequest(limit=1))
-        fields = complete_shape(first).fields
+        fields = _complete_shape(first).fields
         name = arguments.table
         if (field := fields.get(name)) is None:
             raise ConfigError(f"there is no field {arguments.table!r}: use {', '.join(fields)}")
@@ -199,7 +199,7 @@ async def _describe_records(arguments: argparse.Namespace) -> None:
         while True:
             limit = arguments.limit - count if arguments.limit else MAX_PAGE_RECORDS
             page = await read(replace(request, limit=min(limit, MAX_PAGE_RECORDS)))
-            if page.shape != first.shape and complete_shape(page).fields.get(name) != field:
+            if page.shape != first.shape and _complete_shape(page).fields.get(name) != field:
                 raise Upgrading(f"an upgrade has changed `{arguments.table}`: repeat the command")
             for key, value in page.records:
                 _print_record(converter, key, value, raw=arguments.raw)

@@ -4,8 +4,8 @@
 `ServiceCalls.serve`:
 
 - A request goes to the leader's `Pipeline`. It is a command, or an operator's request to retry,
-  drop or resume jobs (timers and effects). An operator's request for a page
-  of records, which can show the arguments of jobs, goes to `Reads`.
+  drop or resume jobs (timers and effects). An operator's request for a page of records, which can
+  show the arguments of jobs, goes to `Reads`.
 - A query goes to `Reads`, on any member. It is a method with @query, the list of the methods, or a
   page of records for a tool. With child processes, a second `Reads` runs the methods in them. The
   query for the current revision, at which a watch starts, goes to `ChangeHistory` instead.

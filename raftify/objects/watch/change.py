@@ -50,7 +50,6 @@ class Change(Generic[S]):
     Attributes:
         revision: `context().revision` of the transaction. It is the same on all members.
         command: the name of the method. It is empty if the shape of the data was stored or changed.
-            It is "(operator)" for `raftify-cli record`.
 
     Raises:
         ConfigError: the function of a method does not return a field of the right kind.

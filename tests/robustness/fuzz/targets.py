@@ -14,7 +14,7 @@ TARGETS = {
     "locks": ("locks", r"objects\.(leader\.calls\.fences|state\.bases\.locks)"),
     "executor": (
         "objects",
-        r"objects\.(leader\.(executor|sessions|corrections)|jobs|state|store|values)",
+        r"objects\.(leader\.(executor|sessions)|jobs|state|store|values)",
     ),
     "machines": ("examples", r"^examples\.(?!support)"),
     "values": ("objects", r"objects\.values"),
@@ -22,7 +22,7 @@ TARGETS = {
     "json_values": ("objects", r"objects\.values\.(json|forms)"),
     "service": (
         "cluster",
-        r"objects\.(api\.member|jobs|store|watch|leader\.(pipeline|shapes|calls|corrections))",
+        r"objects\.(api\.member|jobs|store|watch|leader\.(pipeline|shapes|calls))",
     ),
     "administration": ("cluster", r"\.membership\.|raft\.peers|node\.service|loop\.(conf|prop)"),
     "answers": ("cluster", r"raft\.client|node\.start|raft\.peers|remote_node"),

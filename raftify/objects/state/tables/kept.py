@@ -274,14 +274,6 @@ class KeptCodec(Codec):
         # The bytes of an equal value can differ, for example if `old` lacks a field.
         return None if data == old or data == self._encode(stored, old) else data
 
-    def loose_name(self, data: bytes) -> str:
-        """Return a kept field that has a value inside of a container in the record `data`, or "".
-
-        A command can lose such a value, so a rollback is refused if a record has one.
-        """
-        node = _node(self._members, super().decode(data), unpack(data))
-        return next(_loose_names(node, is_loose=False), "") if node else ""
-
     def _encode(self, value: object, old: bytes | None) -> bytes:
         plain = unpack(super().encode(value))
         if node := _node(self._members, value, plain):
@@ -303,13 +295,6 @@ def _inner_nodes(node: _Node) -> Iterator[tuple[str, _Node]]:
     for name, value, plain in _parts_of(node) if node.match.parts else ():
         if inner := _node(node.match.parts[name], value, plain):
             yield name, inner
-
-
-def _loose_names(node: _Node, *, is_loose: bool) -> Iterator[str]:
-    if is_loose:
-        yield from (name for name in node.match.kept if _has_value(node, name))
-    for _, inner in _inner_nodes(node):
-        yield from _loose_names(inner, is_loose=is_loose or node.match.layout.kind != "class")
 
 
 def _parts_of(node: _Node) -> Iterator[tuple[str, object, Any]]:
