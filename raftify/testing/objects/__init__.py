@@ -1,1 +1,1 @@
-"""Test tools for a `State` class: `check`, `Clock` and `MemoryCluster`."""
+"""Test tools for a `State` class: `Clock`, `MemoryCluster` and the checks of releases."""

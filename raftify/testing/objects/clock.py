@@ -8,7 +8,7 @@ import inspect
 from collections.abc import Coroutine, Iterator
 from datetime import UTC, datetime, timedelta
 from random import Random
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import MAX_SECONDS, signature_of
@@ -26,13 +26,6 @@ from raftify.testing.objects.jobs import InstanceDriver, JobDriver
 #: The claims at one moment. Without a limit, a timer could schedule itself for now forever.
 _MAX_CLAIMS = 2000
 _NO_TIME: Final = timedelta()
-
-
-class TimerRun(NamedTuple):
-    """One attempt of a timer. `label` has the names of the class and of the command."""
-
-    label: str
-    error: BaseException | None
 
 
 class Clock:
@@ -132,15 +125,15 @@ class Clock:
     def _read(self) -> tuple[float, float]:
         return self._now.timestamp(), self.elapsed
 
-    def _jump(self, time: datetime) -> Iterator[TimerRun]:
+    def _jump(self, time: datetime) -> Iterator[BaseException]:
         if self._has_advanced or any(driver.revision() for driver in self._drivers):
             yield from self._advance(_NO_TIME)  # the first periods begin before the jump
         self._now = time
         if self._has_advanced:
             yield from self._advance(_NO_TIME)
 
-    def _advance(self, left: timedelta, max_stops: int = -1) -> Iterator[TimerRun]:
-        """Move the clocks by `left`, or only to the time of a job after `max_stops` such times."""
+    def _advance(self, left: timedelta) -> Iterator[BaseException]:
+        """Move the clocks by `left`, and yield the exception of each timer that fails."""
         self._has_advanced, claims, label = True, 0, ""
         while True:
             wait = left.total_seconds() + 1
@@ -149,17 +142,17 @@ class Clock:
                 wait = min(wait, claimed.next_time - now, claimed.next_elapsed - elapsed)
                 for job in claimed.jobs:
                     wait, label = 0, driver.label(job)
-                    yield TimerRun(label, driver.run_timer(job))
+                    if (error := driver.run_timer(job)) is not None:
+                        yield error
                 # A sweep ends by itself, so only its first step counts.
                 claims -= any(job.sweep and job.sweep.visited for job in claimed.jobs)
             step = timedelta(seconds=max(wait, 0))
-            if step and not max_stops:
-                return
             self._now += min(step, left)
             self._elapsed += min(step, left)
             if step > left:
                 return
-            left, claims, max_stops = left - step, 0 if step else claims + 1, max_stops - bool(step)
+            left -= step
+            claims = 0 if step else claims + 1
             if claims > _MAX_CLAIMS:
                 raise ConfigError(
                     f"{label} is still due after {_MAX_CLAIMS} rounds of timers at the same time, "
@@ -167,11 +160,11 @@ class Clock:
                 )
 
 
-def _finish(runs: Iterator[TimerRun]) -> None:
+def _finish(errors: Iterator[BaseException]) -> None:
     """Run all timers, and raise the first exception."""
     first = None
-    for run in runs:
-        first = run.error if first is None else first
+    for error in errors:
+        first = error if first is None else first
     if first is not None:
         raise first
 

@@ -12,7 +12,7 @@ from raftify.errors import ConfigError, PermissionDenied
 from raftify.extensions import Caller
 from raftify.objects.prefixes import ADMINISTRATOR_PREFIX
 from raftify.objects.state.definition import definition_of
-from raftify.testing import MemoryCluster, check
+from raftify.testing import MemoryCluster
 from tests.support.states import Members, SimulatedClient, replicated
 
 HOUR = timedelta(hours=1)
@@ -95,23 +95,10 @@ async def test_the_memory_cluster_has_the_same_rules() -> None:
         assert await script.call(Till.paid, 1) == "receipt"
 
 
-def test_a_unit_test_calls_an_internal_command_and_check_does_not() -> None:
+def test_a_unit_test_calls_an_internal_command() -> None:
     till = Till()
     till.order(1)
     assert till.paid(1) == "receipt"
-    check(Till, seeds=3)  # a direct call would fail the assertion in `paid`
-
-
-def test_check_runs_a_class_that_has_only_jobs() -> None:
-    class Ticker(State):
-        ticks: int = 0
-
-        @command(every=timedelta(seconds=1))
-        def tick(self) -> None:
-            self.ticks += 1
-
-    with pytest.raises(AssertionError, match=r"after the job Ticker\.tick"):
-        check(Ticker, seeds=5, invariant=lambda ticker: not ticker.ticks)
 
 
 def test_an_override_stays_internal_unless_it_says_otherwise() -> None:

@@ -130,8 +130,8 @@ class Locks(State):
             orders: Table[int, Order]
 
     It adds the query `lock_holders`. Its other methods and its two fields begin with `raftify_`,
-    and are only for raftify. A watch of all fields omits their changes, and `check` does not call
-    them. A release can add this base class like new fields, without a migration.
+    and are only for raftify. A watch of all fields omits their changes. A release can add this
+    base class like new fields, without a migration.
 
     A program that needs only locks uses this class itself: `raftify-cli serve raftify:Locks` or
     `Node(Locks, ...)` runs a member, and `Client(Locks, ...)` calls it.
