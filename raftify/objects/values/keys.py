@@ -30,7 +30,8 @@ descriptions, so that a tool can decode keys without the user's class.
 Invariants:
 
 - Equal keys have equal bytes. So the zone of a `datetime`, the sign of a zero and the trailing
-  zeros of a `Decimal` are not stored, and an `int` returns as the equal `float` or `Decimal`.
+  zeros of a `Decimal` are not stored, and an `int` returns as the equal `float` or `Decimal`. A
+  member of a `StrEnum` or an `IntEnum` returns as its value, unless the hint names its enum.
 - If `sorted` can sort the keys, the bytes have the same order. Otherwise each operation that
   depends on the order raises TypeError. For that, a `datetime` without a zone is never valid,
   because Python cannot compare it with one that has a zone. The members of a plain `Enum` are valid
@@ -67,7 +68,7 @@ from raftify.objects.values.forms.aliases import json_values, member_names, spli
 from raftify.objects.values.forms.basic import TypeLayout
 from raftify.objects.values.forms.hints import encoding_of, plain_hint
 from raftify.objects.values.forms.resolution import hints_of
-from raftify.objects.values.forms.scalars import real_class
+from raftify.objects.values.forms.scalars import is_scalar_member, real_class
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -281,6 +282,10 @@ def _pack(part: _Part, key: object) -> bytes:
         return _NONE
     is_exact = type(key) is part.kind or real_class(type(key)) is part.kind
     if not is_exact and not _is_equivalent(part, key):
+        if is_scalar_member(key) and (
+            type(key.value) is part.kind or _is_equivalent(part, key.value)
+        ):
+            return part.pack(key.value)
         raise ValueError(describe_wrong_type(part.kind.__name__, key, [part.kind]))
     return part.pack(key)
 

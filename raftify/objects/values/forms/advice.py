@@ -1,8 +1,8 @@
 """The error text for a value or a key of a wrong type, with the code that converts it.
 
-A form refuses many values that Python accepts for the hint, such as a member of a `StrEnum` for
-`str`, because they would return with another type. "expected str, not Color" alone would surprise
-the developer, so the text adds "Write `value.value`".
+A form refuses many values that Python accepts for the hint, such as a `bool` for `int`, because
+they would return with another type. "expected int, not bool" alone would surprise the developer, so
+the text adds "Write `int(value)`".
 """
 
 from __future__ import annotations

@@ -14,6 +14,8 @@ how to convert it (`advice.py`). But `float` and `Decimal` accept an `int`, whic
 `Field(ge=0)`. In an argument of a call, sets, dicts and decimal numbers are checked against the
 budget (`budget.py`).
 
+A member of a `StrEnum` or an `IntEnum` is written as its value, unless the hint names its enum.
+
 A union must find its member from the plain data alone. It uses the *wire* of the data: its class,
 or the code of its extension. For example, `int | str` stores 5 and "a" as they are. In `Cat | Dog`,
 both members have the wire `dict`, so a value is stored with a tag, as [tag "Cat", {...}]. Members
@@ -28,7 +30,7 @@ records (`comparison.py`).
 Invariants:
 
 - `read(write(value))` returns an equal value with the same types, or `write` raises Mismatch. The
-  only exception is a subclass of `dict` in a result.
+  only exceptions are a subclass of `dict` in a result, and a member that is written as its value.
 - The plain data of a value is the same in each process. For that, the items of a set are sorted. A
   dict keeps its order, also a typed dict.
 - The hint selects each class. The data can only choose among the members of a union or an enum, or
@@ -61,6 +63,7 @@ from raftify.objects.values.forms.scalars import (
     CONVERSIONS,
     Conversion,
     Extension,
+    is_scalar_member,
     pack_large_int,
     real_class,
 )
@@ -228,6 +231,12 @@ class Form:
         """Return the form of an item of a container. A dict has its key at 0 and its value at 1."""
         return ANY
 
+    def _write_member(self, value: object, depth: int) -> Any:
+        """Write a member of an enum as its equal value. Raise Mismatch for each other object."""
+        if is_scalar_member(value) and type(value.value) in self.types:
+            return self.write(value.value, depth)
+        raise self.wrong(value)
+
     def wrong(self, value: object) -> Mismatch:
         """Return the error for a value of another type."""
         return Mismatch(describe_wrong_type(self.label, value, self.types))
@@ -293,7 +302,7 @@ class _Native(Form):
 
     def write(self, value: Any, depth: int) -> Any:
         if type(value) not in self.types:
-            raise self.wrong(value)
+            return self._write_member(value, depth)
         return value
 
     def read(self, plain: Any, depth: int) -> Any:
@@ -316,7 +325,7 @@ class _Number(Form):
                 return value
             return Ext(Extension.LARGE_INT.value, pack_large_int(value))
         if type(value) not in self.types:
-            raise self.wrong(value)
+            return self._write_member(value, depth)
         return value
 
     def read(self, plain: Any, depth: int) -> Any:
@@ -372,6 +381,8 @@ class _Decimal(ExtensionForm):
     def write(self, value: Any, depth: int) -> Any:
         if type(value) is int:
             return _INT.write(value, depth)
+        if isinstance(value, int):
+            return self._write_member(value, depth)
         return ExtensionForm.write(self, value, depth)  # optimized: `super()` is slower
 
     def read(self, plain: Any, depth: int) -> Any:
@@ -697,6 +708,10 @@ class UnionForm(Form):
                 problem = error
             else:
                 return plain if marker is None else [marker, plain]
+        # With `use_enum_values`, the union also has the plain values, but without their limits.
+        is_violation = isinstance(problem, Violation)
+        if not is_violation and is_scalar_member(value) and type(value.value) in self._writers:
+            return self.write(value.value, depth)
         raise problem or Mismatch(describe_wrong_type(self.label, value, self._writers))
 
     def read(self, plain: Any, depth: int) -> Any:

@@ -14,9 +14,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import UTC, date, datetime, time, timedelta, tzinfo
 from decimal import Decimal
-from enum import IntEnum
+from enum import Enum, IntEnum
 from struct import Struct
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeGuard
 from uuid import UUID
 
 from raftify.objects.values.forms.zones import pack_zone, unpack_zone
@@ -118,6 +118,17 @@ def real_class(kind: type) -> type:
     this module.
     """
     return kind.__bases__[0] if kind.__module__ == "freezegun.api" else kind
+
+
+def is_scalar_member(value: object) -> TypeGuard[Enum]:
+    """Return True for a member of an enum that is also its value, as in a `StrEnum` or `IntEnum`.
+
+    A hint that does not name the enum stores that value instead, as Django and `json` do.
+    """
+    if not isinstance(value, Enum):
+        return False
+    kind = type(value.value)
+    return kind in (str, bytes, int, float) and isinstance(value, kind) and value == value.value
 
 
 def pack_large_int(value: int) -> bytes:
