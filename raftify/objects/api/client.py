@@ -7,13 +7,18 @@ encode arguments and to decode results. A command runs on the leader, and a quer
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from typing import Self, cast
 
+from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool
 from raftify.objects.api.caller import S, StateCaller
+from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient, create_client
+from raftify.raft.client.session import Session
 from raftify.raft.config import Config
+from raftify.raft.config.load import ADDRESS_VARIABLE
 from raftify.raft.config.protection import Secrets, with_arguments
 
 
@@ -28,7 +33,8 @@ class Client(StateCaller[S]):
 
     Args:
         cluster: `host:port` of one or more members, as a list or as a string with commas. By
-            default from RAFTIFY_ADDRESS.
+            default from RAFTIFY_ADDRESS. Without both, only the `with` block and the calls raise
+            ConfigError. So a test can import the client's module, and use a `MemoryCluster`.
         secret, insecure, config: see `create_client`.
         administrator: allow calls of internal commands, for the script of an operator. With TLS,
             each `call` then raises PermissionDenied unless the certificate has that role.
@@ -51,9 +57,21 @@ class Client(StateCaller[S]):
         config = with_arguments(config, secret, insecure=insecure)
         super().__init__(state, config)
         self._is_administrator = check_bool("administrator", administrator)
-        self._client = create_client(cluster, config=config)
         self._is_closed = False
-        self._connect(self._client, is_administrator=administrator)
+        #: None if the client has no address.
+        self._client: RaftServiceClient | None = None
+        if cluster is not None or os.environ.get(ADDRESS_VARIABLE):
+            self._client = create_client(cluster, config=config)
+            self._connect(self._client, is_administrator=administrator)
+
+    def _connected(self) -> tuple[Raft | RaftServiceClient, Session]:
+        connection = self._origin._connection
+        if connection is None:
+            raise ConfigError(
+                "the client has no address of a cluster: pass the 'host:port' of its members, or "
+                f"set {ADDRESS_VARIABLE} before the client is created"
+            )
+        return connection
 
     @property
     def raft(self) -> RaftServiceClient:
@@ -61,6 +79,8 @@ class Client(StateCaller[S]):
         return cast("RaftServiceClient", self._connected()[0])
 
     async def __aenter__(self) -> Self:
+        if self._client is None:
+            self._connected()  # raises at the start of the program, except in a `MemoryCluster`
         return self
 
     async def __aexit__(self, *error: object) -> None:
@@ -75,7 +95,8 @@ class Client(StateCaller[S]):
         try:
             await self._end_locks()
         finally:
-            await self._client.close()
+            if self._client is not None:
+                await self._client.close()
 
     def _has_ended(self) -> bool:
         return self._origin._is_closed

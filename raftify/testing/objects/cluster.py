@@ -70,7 +70,8 @@ class MemoryCluster:
 
     As in production, an address belongs to one class and to one `Config.cluster_id`. The first use
     decides, and calls of the others raise PeerRejected. Callers without a common address use
-    different clusters. `node` and `client` use the first cluster of their class.
+    different clusters. `node`, `client` and a `Client` without an address use the first cluster of
+    their class.
 
     A `Node` with `pause_jobs=True` pauses the jobs of its cluster at each start of its `with`
     block, or at its first use without one. `clock` then runs no timer and records no effect.
@@ -306,7 +307,9 @@ class _Place(NamedTuple):
         return cls(addresses, (arguments["config"] or Config).cluster_id)
 
     @classmethod
-    def of_client(cls, client: RaftServiceClient) -> _Place:
+    def of_client(cls, client: RaftServiceClient | None) -> _Place:
+        if client is None:
+            return cls([], "")
         return cls(client.addresses(), client._endpoints._cluster_id)
 
 
