@@ -18,7 +18,6 @@ from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient, create_client
 from raftify.raft.client.session import Session
 from raftify.raft.config import Config
-from raftify.raft.config.load import ADDRESS_VARIABLE
 from raftify.raft.config.protection import Secrets, with_arguments
 
 
@@ -60,7 +59,7 @@ class Client(StateCaller[S]):
         self._is_closed = False
         #: None if the client has no address.
         self._client: RaftServiceClient | None = None
-        if cluster is not None or os.environ.get(ADDRESS_VARIABLE):
+        if cluster is not None or os.environ.get("RAFTIFY_ADDRESS"):
             self._client = create_client(cluster, config=config)
             self._connect(self._client, is_administrator=administrator)
 
@@ -69,7 +68,7 @@ class Client(StateCaller[S]):
         if connection is None:
             raise ConfigError(
                 "the client has no address of a cluster: pass the 'host:port' of its members, or "
-                f"set {ADDRESS_VARIABLE} before the client is created"
+                "set RAFTIFY_ADDRESS before the client is created"
             )
         return connection
 

@@ -17,7 +17,7 @@ from tests.docs.pages.blocks import PAGES, TUTORIAL, blocks_of, tabs_of
 SETTINGS = """
 [mypy]
 follow_imports = silent
-[mypy-aiohttp.*,cryptography.*,hypothesis.*,opentelemetry.*,rich.*]
+[mypy-aiohttp.*,cryptography.*,opentelemetry.*,rich.*]
 follow_imports = skip
 [mypy-matplotlib.*]
 ignore_missing_imports = true
