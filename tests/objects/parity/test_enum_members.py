@@ -42,7 +42,6 @@ VALUES: list[tuple[Any, Any, Any]] = [
     *KEYS,
     (str | None, Size.SMALL, "s"),
     (str | Size, Size.SMALL, Size.SMALL),
-    (str | Literal[Size.LARGE], Size.SMALL, "s"),
     (set[str], {Size.SMALL}, {"s"}),
     (dict[str, Any], {Size.SMALL: [HTTPStatus.OK]}, {"s": [200]}),
 ]

@@ -90,6 +90,16 @@ class Level(enum.IntEnum):
     RED = 1
 
 
+class _Number(enum.IntFlag):
+    """No hint names this enum or `_Word`, so their members must return as plain values."""
+
+    ONE = 1
+
+
+class _Word(enum.StrEnum):
+    RED = "red"
+
+
 class Shade(enum.Enum):
     RED = 1
     DARK = "dark"
@@ -108,9 +118,16 @@ def _subclass(base: type) -> Any:
 #: For each class, the functions that turn one of its values into a similar one of another class.
 _LOOKALIKES: dict[type, list[Callable[[Any], object]]] = {
     bool: [int],
-    int: [bool, Decimal, _subclass(int), lambda _: Level.RED, lambda _: Bits(8), lambda _: 1.0],
+    int: [
+        bool,
+        Decimal,
+        _subclass(int),
+        lambda _: _Number.ONE,
+        lambda _: _Number(8),
+        lambda _: 1.0,
+    ],
     float: [bool, _subclass(float), lambda _: 1],
-    str: [_subclass(str), lambda _: Color.RED, lambda text: text + "\ud800"],
+    str: [_subclass(str), lambda _: _Word.RED, lambda text: text + "\ud800"],
     bytes: [bytearray, _subclass(bytes)],
     bytearray: [bytes],
     Decimal: [_subclass(Decimal), lambda _: 0.5],
@@ -423,6 +440,8 @@ def hints(draw: st.DrawFn, form: str = "", depth: int = 2) -> Hint:
 
 def describe(value: Any) -> Any:
     """Return the class and the content of `value` and of all its parts, as nested lists."""
+    if isinstance(value, _Number | _Word):
+        value = value.value
     return [type(value), _content(value)]
 
 

@@ -708,9 +708,7 @@ class UnionForm(Form):
                 problem = error
             else:
                 return plain if marker is None else [marker, plain]
-        # With `use_enum_values`, the union also has the plain values, but without their limits.
-        is_violation = isinstance(problem, Violation)
-        if not is_violation and is_scalar_member(value) and type(value.value) in self._writers:
+        if problem is None and is_scalar_member(value) and type(value.value) in self._writers:
             return self.write(value.value, depth)
         raise problem or Mismatch(describe_wrong_type(self.label, value, self._writers))
 
