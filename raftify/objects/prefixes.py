@@ -26,7 +26,8 @@ ADMINISTRATOR_PREFIX: Final = b"\xc1A"
 #: Precedes the header of the session, or a query, if the arguments and the result are JSON.
 JSON_PREFIX: Final = b"\xc1J"
 #: Begins a request with a query that a follower passes to the leader, because its own release
-#: cannot read the data. Only members and administrators may send it.
+#: cannot read the data. Only members and administrators may send it. A query has no caller, so an
+#: administrator also sends JSON to a `Node` like this, with `ADMINISTRATOR_PREFIX` after this one.
 RELAY_PREFIX: Final = b"\xc1relay"
 #: A complete query for the list of the commands and queries that a JSON call can name.
 METHODS_QUERY: Final = b"\xc1methods"

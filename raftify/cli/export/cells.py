@@ -7,9 +7,9 @@ also inside of JSON text:
 - A `Decimal` is the nearest float, and so is an `int` with more than 64 bits.
 - A `datetime` with a zone is in UTC, in the format of SQLite's own functions.
 - A `timedelta` is its seconds.
-- A member of a union has no mark, so that one JSON path works for all records.
+- A member of a union has no tag, so that one JSON path works for all records.
 
-These forms can lose something. A `Cell` then also has the usual form (`objects/values/json/`). For
+These forms can lose something. A `Cell` then also has the usual form (`values/display.py`). For
 example, `Decimal("12.50")` is the cell (12.5, "12.50"), and 5 is (5, None).
 
 Invariants:
@@ -21,15 +21,14 @@ Invariants:
 
 from __future__ import annotations
 
+import json
 import math
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 from typing import Any, Final, NamedTuple
 
-from raftify.objects.values.forms.basic import ANY, wire_of
-from raftify.objects.values.json.model import JsonType
-from raftify.objects.values.json.text import Json, dump_json
-from raftify.objects.values.json.writer import JsonWriter
+from raftify.objects.values.display import Display
+from raftify.objects.values.forms.basic import TypeLayout
 
 SqlValue = int | float | str | bytes | None
 
@@ -41,10 +40,6 @@ _SQL_TYPES: Final = {
     **dict.fromkeys(("float", "Decimal", "timedelta"), "REAL"),
     **dict.fromkeys(("bytes", "bytearray"), "BLOB"),
 }
-#: The SQL type for the class of the value of an enum's member.
-_VALUE_TYPES: Final = {int: "INTEGER", bool: "INTEGER", float: "REAL", str: "TEXT"}
-#: The kinds whose form in SQL can differ from their usual JSON.
-_CONVERTED: Final = ("float", "Decimal", "datetime", "timedelta")
 
 
 class Cell(NamedTuple):
@@ -54,70 +49,47 @@ class Cell(NamedTuple):
     exact: str | None = None
 
 
-def sql_type(json_type: JsonType) -> str:
+def kinds_of(layouts: list[TypeLayout], position: int) -> set[str]:
+    """Return the kind of a layout, or those of the members of a union, without that of None."""
+    layout = layouts[position]
+    positions = [*layout.parts.values()] if layout.kind == "union" else [position]
+    return {layouts[each].kind for each in positions} - {"None"}
+
+
+def sql_type(kinds: set[str]) -> str:
     """Return the type of a column. It is "" for mixed values, so that SQLite converts none."""
-    types = set()
-    for each in _alternatives(json_type):
-        if each.values:
-            types |= {_VALUE_TYPES[type(value)] for value in each.values.values()}
-        elif each.kind != "None":
-            types.add(_SQL_TYPES.get(each.kind, "TEXT"))
-    return types.pop() if len(types) == 1 else ""
+    types = {_SQL_TYPES.get(kind, "TEXT") for kind in kinds}
+    return types.pop() if len(types) == 1 and "Any" not in kinds else ""
 
 
-def is_for_decimals(json_type: JsonType) -> bool:
-    """Return True if a type is `Decimal`, or a union or a root model that names it."""
-    return any(each.kind == "Decimal" for each in _alternatives(json_type, in_any=False))
-
-
-def _alternatives(json_type: JsonType, *, in_any: bool = True) -> list[JsonType]:
-    """Return the types that a value can have, without the unions and root models around them."""
-    found = [json_type]
-    for each in found:  # the list grows in this loop
-        if each.is_root:
-            inner = [each.fields["root"].type]
-        else:
-            inner = [*each.members.values()] if in_any or each.kind == "union" else []
-        found += [part for part in inner if part not in found]
-    return [each for each in found if not each.is_root and not each.members]
-
-
-def cell_of(json_type: JsonType, plain: Any) -> Cell:
-    """Return the cell for plain data. Raise Mismatch or OverBudget if that is invalid."""
-    kind = type(plain)
-    if plain is None or kind in (str, bytes, bool):
+def cell_of(kinds: set[str], plain: Any) -> Cell:
+    """Return the cell for plain data in a column with `kinds`. Call it inside of `decoding`."""
+    if plain is None or type(plain) in (str, bytes, bool):
         return Cell(plain)
-    if kind is int and json_type.kind == "int" and plain in _INTEGERS:
-        return Cell(plain)
-    if kind is float and json_type.kind == "float" and not math.isnan(plain):
-        return Cell(plain)
-    member = json_type
-    if json_type.members and (selected := json_type.member_for(plain)):
-        member = json_type.members[selected[0]]
-    if member.is_root and kind is dict and "root" in plain:
-        return cell_of(member.fields["root"].type, plain["root"])
-    if member.kind == "bytearray" and wire_of(plain) in member.wires:
-        return Cell(bytes(plain.data))
-    if member.kind in ("int", "float") and wire_of(plain) in member.wires:
-        value, is_exact = _sql_number(ANY.read(plain, 0), is_real=member.kind == "float")
-        is_exact &= not is_for_decimals(json_type)
-    else:
-        writer = _SqlWriter()
-        shown = writer.write(json_type, plain)
-        value = dump_json(shown) if isinstance(shown, dict | list) else shown
-        is_exact = writer.is_exact
-        if type(value) is int and value not in _INTEGERS:  # a `ByteSize`
-            value, is_exact = _sql_number(value, is_real=False)
+    display = _SqlDisplay()
+    value = display.show(plain)
+    is_exact = display.is_exact
+    if kinds == {"ByteSize"} and type(value) is str:
+        value = int(value)
+    if type(value) in (int, float):
+        value, fits = _sql_number(value, is_real="float" in kinds)
+        is_exact &= fits and "Decimal" not in kinds
+    elif isinstance(value, dict | list):
+        value = _dump(value)
     if is_exact:
         return Cell(value)
-    usual = JsonWriter(uses_marks=True).write(json_type, plain)
-    return Cell(value, usual if isinstance(usual, str) else dump_json(usual))
+    usual = Display().show(plain)
+    return Cell(value, usual if isinstance(usual, str) else _dump(usual))
+
+
+def _dump(value: object) -> str:
+    return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
 def _sql_number(number: float, *, is_real: bool) -> tuple[SqlValue, bool]:
-    """Return a number for a column, and True if that is exact. SQLite has no NaN."""
+    """Return a number for a column, and True if that is exact."""
     if type(number) is float:
-        return (None, False) if math.isnan(number) else (number, True)
+        return number, True
     nearest = _nearest_float(number)
     if int(number) not in _INTEGERS:
         return nearest, False
@@ -133,36 +105,35 @@ def _nearest_float(number: float | Decimal) -> float:
         return math.nan
 
 
-class _SqlWriter(JsonWriter):
-    """Writes one value with the forms of this module. `is_exact` is False if they lose a part."""
+class _SqlDisplay(Display):
+    """Shows one value with the forms of this module. `is_exact` is False if they lose a part."""
 
     def __init__(self) -> None:
-        super().__init__(uses_marks=True)
         self.is_exact = True
 
-    def write(self, json_type: JsonType, plain: Any, depth: int = 0) -> Json:
-        if json_type.members and (selected := json_type.member_for(plain)):
-            name, data = selected
-            if not name.startswith(":"):  # the name of the member is lost
-                self.is_exact = False
-            return self.write(json_type.members[name], data, depth)
-        if json_type.kind not in _CONVERTED or wire_of(plain) not in json_type.wires:
-            return super().write(json_type, plain, depth)
-        value = ANY.read(plain, 0)
+    def tagged(self, tag: str, value: Any) -> Any:
+        self.is_exact = False
+        return value
+
+    def scalar(self, value: Any, depth: int) -> Any:
+        # The value of a column has the depth 0. Only the others must be valid in JSON.
+        if depth == 0 and isinstance(value, int | bytes | bytearray):
+            return value
         if isinstance(value, datetime):
-            return self._write_time(value)
+            return self._show_time(value)
         if isinstance(value, timedelta):
             seconds = value.total_seconds()
             self.is_exact &= abs(value.days) < 50_000  # beyond that, a float loses microseconds
             return seconds
-        if json_type.kind == "float" and type(value) is int:
-            return super().write(json_type, plain, depth)
+        if not isinstance(value, float | Decimal):
+            return super().scalar(value, depth)
         number = _nearest_float(value)
-        self.is_exact &= json_type.kind == "float" and math.isfinite(number)
-        # JSON has no infinity and no NaN. Only a column has the first, and it has the depth 0.
-        return None if math.isnan(number) or (depth and math.isinf(number)) else number
+        # JSON has no infinity and no NaN. A column has the first.
+        is_lost = math.isnan(number) or (depth > 0 and math.isinf(number))
+        self.is_exact &= type(value) is float and not is_lost
+        return None if is_lost else number
 
-    def _write_time(self, moment: datetime) -> str:
+    def _show_time(self, moment: datetime) -> str:
         offset = moment.utcoffset()
         if offset is None:
             self.is_exact &= not moment.fold

@@ -28,17 +28,14 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Any, Final
 
-from raftify.cli.export.cells import Cell, SqlValue, cell_of, is_for_decimals, sql_type
+from raftify.cli.export.cells import Cell, SqlValue, cell_of, kinds_of, sql_type
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.objects.state.bases.locks import LOCK_FIELDS
 from raftify.objects.store.records import after_prefix, field_prefix
 from raftify.objects.store.replica import Replica
-from raftify.objects.values.codec import unpack
-from raftify.objects.values.forms.basic import Mismatch
-from raftify.objects.values.forms.budget import OverBudget
-from raftify.objects.values.forms.classes import EXTRA, MISSING
-from raftify.objects.values.json.model import EXTRA_TYPE, JsonType, describe_type, type_of_key
-from raftify.objects.values.json.records import FieldJson, plain_of_key
+from raftify.objects.values.display import complete_record, decoding, describe_key, describe_type
+from raftify.objects.values.forms.basic import ANY, Mismatch, TypeLayout
+from raftify.objects.values.forms.classes import EXTRA
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 from raftify.objects.values.shape import Shape
 
@@ -94,12 +91,15 @@ class _Column:
     Attributes:
         wanted: its usual name.
         origin: "key", "field" or "value".
+        kinds: the result of `kinds_of`.
+        hint: describes its type in Python.
         companion: the name of the column for the exact values, or "".
     """
 
     wanted: str
     origin: str
-    type: JsonType
+    kinds: set[str]
+    hint: str
     name: str = ""
     companion: str = ""
 
@@ -128,7 +128,7 @@ def write_database(
     tables = {name: names.take(name) for name, layout in fields.items() if layout.key}
     for name, layout in fields.items():
         batches = _batches_of_field(replica, shape, name)
-        try:
+        with decoding(f"a record of {name}"):
             if layout.key is None:
                 _write_plain_field(database, name, layout, batches)
                 continue
@@ -138,8 +138,6 @@ def write_database(
                 table.insert(batch)
                 progress(f"writing {name}: {table.rows:,} records")
             table.describe(summary)
-        except (Mismatch, OverBudget) as error:
-            raise MalformedMessage(f"cannot decode a record of {name}: {error}") from None
     return summary
 
 
@@ -165,9 +163,10 @@ def _write_source(database: sqlite3.Connection, summary: ExportSummary) -> None:
 def _write_plain_field(
     database: sqlite3.Connection, name: str, layout: FieldLayout, batches: Iterable[_Batch]
 ) -> None:
-    json_type = FieldJson(name, layout).type
+    kinds = kinds_of(layout.value, 0)
     for batch in batches:
-        _insert(database, _FIELDS, [(name, *cell_of(json_type, unpack(data))) for _, data in batch])
+        cells = [cell_of(kinds, complete_record(data, layout.value)) for _, data in batch]
+        _insert(database, _FIELDS, [(name, *cell) for cell in cells])
 
 
 def _batches_of_field(replica: Replica, shape: Shape, name: str) -> Iterator[_Batch]:
@@ -207,9 +206,9 @@ class _SqlTable:
         self._database = database
         self._stored_name = stored_name
         self._keys = KeyCodec(layout.key, stored_name)
-        self._type = FieldJson(stored_name, layout).type
+        self._layouts = layout.value
         self._key_columns = [*_key_columns(layout.key, "key")]
-        values = _value_columns(self._type)
+        values = _value_columns(layout.value)
         self._columns = self._key_columns + values
         self._names = _Names()
         for column in sorted(self._columns, key=lambda each: each.origin != "field"):
@@ -219,20 +218,20 @@ class _SqlTable:
 
     def create(self, index: str) -> None:
         table = _quoted(self.name)
-        columns = ", ".join(f"{_quoted(c.name)} {sql_type(c.type)}".strip() for c in self._columns)
+        columns = ", ".join(f"{_quoted(c.name)} {sql_type(c.kinds)}".strip() for c in self._columns)
         self._database.execute(f"CREATE TABLE {table} ({columns})")
         keys = ", ".join(_quoted(column.name) for column in self._key_columns)
         self._database.execute(f"CREATE INDEX {_quoted(index)} ON {table} ({keys})")
         # A query for the exact sum must also work if the table is empty.
         for column in self._columns:
-            if is_for_decimals(column.type):
+            if "Decimal" in column.kinds:
                 self._add_companion(column)
 
     def insert(self, batch: _Batch) -> None:
         rows = [self._plain_parts(key, data) for key, data in batch]
         cells: dict[str, list[Cell]] = {}
         for column, parts in zip(self._columns, zip(*rows, strict=True), strict=True):
-            cells[column.name] = [cell_of(column.type, plain) for plain in parts]
+            cells[column.name] = [cell_of(column.kinds, plain) for plain in parts]
             if not column.companion and any(cell.exact for cell in cells[column.name]):
                 self._add_companion(column)
         values = [[cell.value for cell in cells[column.name]] for column in self._columns]
@@ -242,19 +241,13 @@ class _SqlTable:
 
     def _plain_parts(self, key: bytes, data: bytes) -> list[Any]:
         """Return the plain data for each column of one record."""
-        items = zip(self._key_columns, _flat(self._keys.unpack(key)), strict=True)
-        parts = [plain_of_key(column.type, item) for column, item in items]
-        plain = unpack(data)
-        if not _has_columns(self._type):
+        parts = [ANY.write(item, 0) for item in _flat(self._keys.unpack(key))]
+        plain = complete_record(data, self._layouts)
+        if self._layouts[0].kind != "class":
             return [*parts, plain]
-        extra = plain.get(EXTRA, {}) if type(plain) is dict else None
-        if type(extra) is not dict:
+        if type(plain) is not dict:
             raise Mismatch("it is not an object")
-        for name, each in self._type.fields.items():
-            # A record can have stored an extra value before the class had a field with that name.
-            item = plain[name] if name in plain else extra.pop(name, each.default)
-            parts.append(None if item is MISSING else item)
-        return [*parts, extra] if self._type.has_extra else parts
+        return [*parts, *map(plain.get, self._layouts[0].parts)]
 
     def _add_companion(self, column: _Column) -> None:
         column.companion = self._names.take(f"{column.name}_exact")
@@ -280,29 +273,30 @@ class _SqlTable:
                     f"{column.companion}"
                 )
             names = self.name, column.name, column.companion or None, self._stored_name
-            row = *names, column.origin, column.wanted, describe_type(column.type)
+            row = *names, column.origin, column.wanted, column.hint
             _insert(self._database, _COLUMNS, [row])
 
 
 def _key_columns(layout: KeyLayout, name: str) -> Iterator[_Column]:
     """Yield the column `name`, or for a tuple `name_1` and so on. A named tuple gives the names."""
     if layout.kind != "tuple":
-        yield _Column(name, "key", type_of_key(layout))
+        yield _Column(name, "key", {layout.kind}, describe_key(layout))
         return
     names = {position: member for member, position in layout.members.items()}
     for position, part in enumerate(layout.parts):
         yield from _key_columns(part, f"{name}_{names.get(position, position + 1)}")
 
 
-def _has_columns(json_type: JsonType) -> bool:
-    return json_type.kind == "class" and not json_type.is_root
+def _value_columns(layouts: list[TypeLayout]) -> list[_Column]:
+    def column(name: str, origin: str, position: int) -> _Column:
+        return _Column(name, origin, kinds_of(layouts, position), describe_type(layouts, position))
 
-
-def _value_columns(json_type: JsonType) -> list[_Column]:
-    if not _has_columns(json_type):
-        return [_Column("value", "value", json_type)]
-    columns = [_Column(name, "field", each.type) for name, each in json_type.fields.items()]
-    return [*columns, _Column("extra", "value", EXTRA_TYPE)] if json_type.has_extra else columns
+    if layouts[0].kind != "class":
+        return [column("value", "value", 0)]
+    return [
+        column("extra", "value", position) if name == EXTRA else column(name, "field", position)
+        for name, position in layouts[0].parts.items()
+    ]
 
 
 def _flat(key: object) -> list[object]:

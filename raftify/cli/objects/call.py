@@ -36,7 +36,7 @@ from raftify.objects.leader.calls.json_calls import (
     ParameterDescription,
     unknown_method,
 )
-from raftify.objects.values.json.calls import describe_size
+from raftify.objects.values.json_calls import describe_size
 from raftify.raft.client import RaftServiceClient
 
 #: The exit codes after an exception in the `raises` of the method, and after an unknown outcome.

@@ -26,8 +26,7 @@ from msgspec import MsgspecError, msgpack
 from raftify.errors import MalformedMessage, RaftifyError
 from raftify.objects.store.records import FRAMEWORK, SHAPE, ChangeEntry, Changes, after_prefix
 from raftify.objects.store.snapshot import MAGIC, read_records
-from raftify.objects.values.json.display import show_value
-from raftify.objects.values.json.records import KeyJson
+from raftify.objects.values.display import show_key, show_value
 from raftify.objects.values.keys import KeyLayout
 from raftify.objects.values.shape import Shape
 from raftify.raft.sessions import split_snapshot, without_header
@@ -124,7 +123,7 @@ class EntryTexts:
         """Return the text between the brackets of `field[...]`; hexadecimal for an unknown key."""
         # The layout can be unknown, and the bound of a range need not be a complete key.
         with suppress(KeyError, MalformedMessage):
-            shown = KeyJson(field, self._keys[field]).show(key)
+            shown = show_key(self._keys[field], key)
             return _json(shown)[1:-1] if isinstance(shown, list) else _json(shown)
         return f"0x{key.hex()}" if key else ""
 

@@ -51,7 +51,7 @@ from raftify.objects.store.jobs import (
     decode_job,
 )
 from raftify.objects.store.pages import PageRequest, RecordPage
-from raftify.objects.values.json.display import show_value
+from raftify.objects.values.display import show_value
 from raftify.objects.values.methods import failure_message, is_failure, split_call
 from raftify.raft.client import RaftServiceClient
 

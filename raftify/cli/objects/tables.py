@@ -48,7 +48,8 @@ from raftify.objects.store.pages import (
     answer_page_query,
 )
 from raftify.objects.store.records import after_prefix, field_prefix
-from raftify.objects.values.json.records import FieldJson
+from raftify.objects.values.display import describe_field, parse_bound, show_key, show_value
+from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.shape import Shape
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
@@ -173,7 +174,7 @@ async def _describe_tables(arguments: argparse.Namespace) -> None:
     rows = [
         (
             name,
-            FieldJson(name, field).describe(),
+            describe_field(field),
             int(counts.get(field_prefix(name), 0)) if field.key else None,
         )
         for name, field in shape.fields.items()
@@ -193,8 +194,7 @@ async def _describe_records(arguments: argparse.Namespace) -> None:
         name = arguments.table
         if (field := fields.get(name)) is None:
             raise ConfigError(f"there is no field {arguments.table!r}: use {', '.join(fields)}")
-        converter = FieldJson(name, field)
-        request = _first_request(converter, arguments)
+        request = _first_request(field, arguments)
         count = 0
         while True:
             limit = arguments.limit - count if arguments.limit else MAX_PAGE_RECORDS
@@ -202,7 +202,7 @@ async def _describe_records(arguments: argparse.Namespace) -> None:
             if page.shape != first.shape and _complete_shape(page).fields.get(name) != field:
                 raise Upgrading(f"an upgrade has changed `{arguments.table}`: repeat the command")
             for key, value in page.records:
-                _print_record(converter, key, value, raw=arguments.raw)
+                _print_record(field, key, value, raw=arguments.raw)
             count += len(page.records)
             if not (page.has_more and page.records):
                 return
@@ -215,23 +215,23 @@ async def _describe_records(arguments: argparse.Namespace) -> None:
             request = replace(request, **rest)
 
 
-def _first_request(field: FieldJson, arguments: argparse.Namespace) -> PageRequest:
+def _first_request(field: FieldLayout, arguments: argparse.Namespace) -> PageRequest:
     """Return the request for the range that `--from`, `--to` and `--reverse` select."""
     if field.key is None:
         if arguments.first or arguments.last:
             raise ConfigError(f"{arguments.table} is not a table, so it has no keys")
         return PageRequest(arguments.table)
-    low = field.key.parse_words(arguments.first or [], is_prefix=True)
-    last = field.key.parse_words(arguments.last or [], is_prefix=True)
+    low = parse_bound(field.key, arguments.first or [])
+    last = parse_bound(field.key, arguments.last or [])
     # --to is inclusive, also for all tuples that begin with its items. The range has no upper bound
     # without --to, or if its bytes are all 0xff, because no key follows those.
     high = after_prefix(last) if last.strip(b"\xff") else None
     return PageRequest(arguments.table, low, high, arguments.reverse)
 
 
-def _print_record(field: FieldJson, key: bytes, value: bytes, *, raw: bool) -> None:
-    shown = {"key": field.key.show(key)} if field.key else {}
-    shown["value"] = field.show_value(value)
+def _print_record(field: FieldLayout, key: bytes, value: bytes, *, raw: bool) -> None:
+    shown = {"key": show_key(field.key, key)} if field.key else {}
+    shown["value"] = show_value(value, field.value)
     if raw:
         print_json(shown)
     else:

@@ -9,16 +9,27 @@ failure of the leader, and takes effect at most once. Commands and queries wait 
 
 A member runs a query itself. But during a rolling release, its class can be older or newer than the
 data, for minutes. It then passes the query to the leader, which answers a Python client, too.
+
+A member without child processes accepts JSON only from administrators. It does not learn the caller
+of a query, so it refuses each one. An administrator then sends the query to the leader as a
+request, which has a caller.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from raftify.errors import MalformedMessage, OutcomeUnknown, ShapeMismatch, Upgrading
+from raftify.errors import (
+    MalformedMessage,
+    OutcomeUnknown,
+    PermissionDenied,
+    ShapeMismatch,
+    Upgrading,
+)
 from raftify.objects.api.caller import as_administrator, create_session
 from raftify.objects.api.upgrading import run_through_upgrade
 from raftify.objects.jobs.idempotency import key_header
@@ -29,7 +40,7 @@ from raftify.objects.leader.calls.json_calls import (
     decode_methods,
     encode_json_call,
 )
-from raftify.objects.prefixes import JSON_PREFIX, METHODS_QUERY, RELAY_PREFIX
+from raftify.objects.prefixes import ADMINISTRATOR_PREFIX, JSON_PREFIX, METHODS_QUERY, RELAY_PREFIX
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.service import Caller
@@ -37,6 +48,7 @@ from raftify.raft.service import Caller
 #: The caller of the queries that members pass to the leader. No certificate has this name, so they
 #: have their own share of the leader's limits.
 _RELAYING_MEMBER: Final = Caller("relayed query", is_administrator=True)
+_TRUSTED_RELAY: Final = RELAY_PREFIX + ADMINISTRATOR_PREFIX
 
 
 class JsonCommands:
@@ -86,9 +98,18 @@ class JsonCommands:
 
 
 async def read_json(
-    target: Raft | RaftServiceClient, name: str, arguments: str, timeout: float
+    target: Raft | RaftServiceClient,
+    name: str,
+    arguments: str,
+    timeout: float,
+    *,
+    is_administrator: bool = False,
 ) -> JsonAnswer:
     """Run a query linearizably. Return its result or its declared exception.
+
+    Args:
+        is_administrator: a member sends it for a caller with that role. For a client, the leader
+            checks the role.
 
     Raises:
         RaftifyError: as for `Client.read`.
@@ -97,23 +118,34 @@ async def read_json(
 
     async def attempt(left: float) -> bytes:
         if isinstance(target, Raft):
-            return await _query_on_member(target, data, left)
-        return await target.query(data, timeout=left, can_crash=True)
+            return await _query_on_member(target, data, left, is_administrator=is_administrator)
+        try:
+            return await target.query(data, timeout=left, can_crash=True)
+        except PermissionDenied:
+            with suppress(PermissionDenied):  # the first error has the reason
+                return await target.request(_TRUSTED_RELAY + data, timeout=left)
+            raise
 
     return decode_answer(await run_through_upgrade(attempt, timeout))
 
 
-async def _query_on_member(raft: Raft, data: bytes, timeout: float) -> bytes:
-    """Run a query on this member, or on the leader if this release cannot read the data."""
+async def _query_on_member(
+    raft: Raft, data: bytes, timeout: float, *, is_administrator: bool
+) -> bytes:
+    """Run a query on this member, or on the leader if this member cannot run it."""
     now = asyncio.get_running_loop().time
     deadline = now() + timeout
     try:
         return await raft.query(data, timeout=timeout)
+    except PermissionDenied:
+        if not is_administrator:
+            raise
     except (ShapeMismatch, Upgrading):
         if raft.is_leader() or now() >= deadline:
             raise
     left = max(deadline - now(), 0.001)
-    return await raft.extension.request(RELAY_PREFIX + data, timeout=left, caller=_RELAYING_MEMBER)
+    prefix = _TRUSTED_RELAY if is_administrator else RELAY_PREFIX
+    return await raft.extension.request(prefix + data, timeout=left, caller=_RELAYING_MEMBER)
 
 
 async def read_methods(target: Raft | RaftServiceClient, timeout: float) -> list[MethodDescription]:

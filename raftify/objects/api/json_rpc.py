@@ -30,7 +30,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from functools import lru_cache, partial
-from typing import Final
+from typing import Final, cast
 from urllib.parse import quote
 
 from msgspec import to_builtins
@@ -43,7 +43,8 @@ from raftify.objects.api import state_service_pb2 as pb
 from raftify.objects.api.json_calls import JsonCommands, read_json, read_methods
 from raftify.objects.leader.calls.json_calls import JsonAnswer, find_method
 from raftify.objects.state.definition import Definition
-from raftify.objects.values.json.calls import describe_size
+from raftify.objects.store.replica import Replica
+from raftify.objects.values.json_calls import describe_size
 from raftify.raft.api.raft import Raft
 from raftify.raft.transport.services import (
     GrpcCall,
@@ -127,7 +128,13 @@ class JsonService:
         if method.kind == "command":
             answer = await self._run_command(call, request, timeout)
         else:
-            answer = await read_json(self._raft, request.name, request.arguments, timeout)
+            answer = await read_json(
+                self._raft,
+                request.name,
+                request.arguments,
+                timeout,
+                is_administrator=self._is_trusted(call),
+            )
         if answer.classes:
             raise _status_of_exception(answer)
         response = pb.CallResponse(result=answer.text).SerializeToString()
@@ -138,6 +145,17 @@ class JsonService:
         ):
             raise response_too_large(len(response))
         return response
+
+    def _is_trusted(self, call: GrpcCall) -> bool:
+        """Return True if this member has threads, and the caller of a query is an administrator."""
+        if not cast("Replica", self._raft.state_machine()).lacks_isolation:
+            return False
+        try:
+            caller = self._router.check_writer(call)
+        except errors.PermissionDenied:
+            return False
+        call.is_write = False  # only the role was needed
+        return caller.is_administrator and (not call.is_of_machine or self._raft.is_leader())
 
     async def _run_command(
         self, call: GrpcCall, request: pb.CallRequest, timeout: float

@@ -65,11 +65,13 @@ from raftify.objects.jobs.effect_runs import EFFECT_THREAD, EffectRunner, Effect
 from raftify.objects.jobs.operation import checked_step, pause_at_start, report_jobs
 from raftify.objects.jobs.survival import SurvivalReports
 from raftify.objects.jobs.workers.due_jobs import DueJobs
+from raftify.objects.leader.calls.json_calls import needs_administrator
 from raftify.objects.leader.clocks import MemberClocks
 from raftify.objects.leader.executor import MAX_ENTRY_BYTES
 from raftify.objects.leader.pipeline import Pipeline
 from raftify.objects.leader.threads import Runner, ThreadRunner, Threads
 from raftify.objects.prefixes import (
+    ADMINISTRATOR_PREFIX,
     DUE_JOBS_PREFIX,
     EMPTY_QUERY,
     JSON_PREFIX,
@@ -163,6 +165,8 @@ class MemberService:
     ) -> None:
         replica = raft.state_machine()
         self._own_queries = own_queries
+        #: The `id` of each running query that is known to come from an administrator.
+        self._trusted_queries: set[int] = set()
         self._raft = raft
         self._definition = definition
         self._config = config
@@ -293,9 +297,16 @@ class MemberService:
             return self._answer_administrator(data)
         if data.startswith(RELAY_PREFIX):
             return self._answer_relayed(data[len(RELAY_PREFIX) :], caller, deadline)
+        if data.startswith(JSON_PREFIX) and not caller.is_administrator:
+            self._check_isolation()
         if data.startswith(WORK_PREFIX) and (pause := self._pipeline.scheduler.pending_pause):
             return self._request_after(pause, data, caller)
         return self._pipeline.request(data, caller)
+
+    def _check_isolation(self) -> None:
+        """Raise PermissionDenied unless this member can convert the JSON of any caller."""
+        if self._raft.state_machine().lacks_isolation:
+            raise needs_administrator()
 
     async def _request_after(self, pause: asyncio.Task[None], data: bytes, caller: Caller) -> bytes:
         """Queue the request of a worker after `pause_jobs`, so that it gets no job before that."""
@@ -309,12 +320,19 @@ class MemberService:
         return self.history.stream(data)
 
     async def _answer_relayed(self, query: bytes, caller: Caller, deadline: float) -> bytes:
-        """Answer a query that a follower has passed on; see `json_calls.py`."""
+        """Answer a query from a follower or from an administrator; see `json_calls.py`."""
+        is_trusted = query.startswith(ADMINISTRATOR_PREFIX)
         # The window of requests is larger than that of queries, whose responses can be large.
         if not caller.is_administrator:
-            raise PermissionDenied("only a member can pass on a query")
+            raise PermissionDenied("only a member or an administrator can pass on a query")
+        query = query.removeprefix(ADMINISTRATOR_PREFIX)
         left = deadline - asyncio.get_running_loop().time()
-        return await self._raft.query(query, timeout=max(left, 0.001))
+        if is_trusted:
+            self._trusted_queries.add(id(query))
+        try:
+            return await self._raft.query(query, timeout=max(left, 0.001))
+        finally:
+            self._trusted_queries.discard(id(query))
 
     async def _answer_administrator(self, data: bytes) -> bytes:
         """Answer a `PageRequest` linearizably, and with the arguments of the jobs."""
@@ -345,6 +363,8 @@ class MemberService:
         elif data == METHODS_QUERY:
             self._start_code(data, "the list of methods", self._config.proposal_timeout, future)
         else:
+            if data.startswith(JSON_PREFIX) and id(data) not in self._trusted_queries:
+                self._check_isolation()
             name, arguments = split_call(data.removeprefix(JSON_PREFIX))
             label, limit = self._label_and_limit(name)
             self._start_code(data, label, limit, future, arguments)

@@ -8,10 +8,9 @@ not their bytes (`values/equality.py`).
 For example, `pay(10)` with the key "k1" returns 7. A second `pay(10.0)` with "k1" does not run,
 and gets 7, too. `pay(20)` with "k1" gets KeyReused. All callers and commands share the same keys.
 
-A Python caller runs the constructors of its arguments before the call, but for a JSON call the
-member runs them. For example, `User` turns "Ann" into "ann". Python then sends "ann", and JSON
-sends "Ann". So the hashes cover the values after the constructors. A JSON call also stores the
-hashes of the values that it has sent, because a constructor can give another value each time.
+For a JSON call, the member builds the arguments, and the hashes cover those. But the same JSON can
+give another value each time, as with `uuid4`, or a validator can refuse it later. So such a call
+also stores a hash of its JSON, which `result_of_json` compares before the conversion.
 
 After 24 hours, the key counts as new. The clock is the cluster's elapsed time, which advances only
 while a leader exists, without the pauses of upgrades (`Head.paused`). A second record for each key
@@ -39,7 +38,7 @@ from collections.abc import Callable
 from itertools import islice
 from typing import Final
 
-from msgspec import Raw, Struct, msgpack
+from msgspec import Struct, msgpack
 
 from raftify.errors import (
     CommandFailed,
@@ -51,20 +50,19 @@ from raftify.errors import (
 )
 from raftify.errors.arguments import text
 from raftify.objects.prefixes import KEY_PREFIX
-from raftify.objects.state.context import Context, Interrupted
+from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import (
     MAX_TRANSACTION_BYTES,
     CommandOutcome,
     check_internal,
     run_command,
-    run_function,
 )
 from raftify.objects.store.jobs import TIME
 from raftify.objects.store.records import FRAMEWORK, Changes, Reader, after_prefix, read_head
 from raftify.objects.values.equality import call_digests
 from raftify.objects.values.forms.basic import ANY
-from raftify.objects.values.methods import Method, encode_failure, split_call
+from raftify.objects.values.methods import encode_failure, split_call
 
 #: Seconds of elapsed time for which a key is stored.
 KEY_SECONDS: Final = 24 * 3600.0
@@ -104,14 +102,14 @@ class _Answer(Struct, array_like=True, omit_defaults=True):
     Attributes:
         digests: the result of `call_digests`. A repetition has at least one of these hashes.
         expires: in seconds of elapsed time without `Head.paused`.
-        json_digests: for a JSON call, the hashes of the values before the constructors.
+        json_digest: for a JSON call, the result of `MethodJson.digest`.
     """
 
     command: str
     digests: _Digests
     result: bytes
     expires: float
-    json_digests: _Digests | None = None
+    json_digest: bytes | None = None
 
 
 _decode_answer: Final = msgpack.Decoder(_Answer).decode
@@ -134,6 +132,19 @@ def split_key(data: bytes) -> tuple[bytes, bytes]:
     return data[start:end], data[end:]
 
 
+def result_of_json(
+    view: Reader, key: bytes, json_digest: bytes, context: Context
+) -> CommandOutcome | None:
+    """Return the stored result if a call with the same JSON has used `key`."""
+    stored = view.get(_ANSWERS + key)
+    if stored is None:
+        return None
+    earlier = _decode_answer(stored)
+    is_valid = earlier.expires > context.elapsed - read_head(view).paused
+    is_repetition = is_valid and earlier.json_digest == json_digest
+    return _without_changes(earlier.result) if is_repetition else None
+
+
 def run_with_key(
     definition: Definition,
     view: Reader,
@@ -141,12 +152,12 @@ def run_with_key(
     context: Context,
     run: Callable[[Definition, Reader, bytes, Context], CommandOutcome] = run_command,
     *,
-    is_json: bool = False,
+    json_digest: bytes | None = None,
 ) -> CommandOutcome:
     """Like `run`, but return the stored result if the key was used before.
 
     Args:
-        is_json: the arguments come from JSON, so their constructors have not run yet.
+        json_digest: is stored for `result_of_json`.
     """
     key, call = split_key(data)
     try:
@@ -157,20 +168,12 @@ def run_with_key(
         sent = call_digests(name, method.arguments if method else ANY, arguments)
     except (UnsupportedCommand, PermissionDenied) as error:
         return _without_changes(encode_failure(error))
-    json_digests = sent if is_json else None
-
-    def digests() -> _Digests:
-        if is_json and method is not None and method.takes_objects:
-            return _constructed_digests(definition, view, context, method, arguments) or sent
-        return sent
-
     records: dict[bytes, bytes | None] = {}
     now = context.elapsed - read_head(view).paused
     if (stored := view.get(_ANSWERS + key)) is not None:
         earlier = _decode_answer(stored)
         if earlier.expires > now:
-            is_same_json = _matches(earlier.json_digests, json_digests)
-            is_repetition = is_same_json or _matches(earlier.digests, digests())
+            is_repetition = any(map(operator.eq, earlier.digests, sent))
             return _without_changes(earlier.result if is_repetition else _reuse(earlier))
         # The key has expired, but is not deleted yet. The new answer replaces it.
         records[place := _EXPIRIES + TIME.pack(earlier.expires) + key] = None
@@ -178,7 +181,7 @@ def run_with_key(
     outcome = run(definition, view, call, context)
     if not outcome.is_final:
         return outcome
-    answer = _Answer(outcome.command, digests(), outcome.result, now + KEY_SECONDS, json_digests)
+    answer = _Answer(outcome.command, sent, outcome.result, now + KEY_SECONDS, json_digest)
     return _store(definition, view, outcome, records, key, answer)
 
 
@@ -205,25 +208,6 @@ def _store(
         )
         return _without_changes(encode_failure(problem))
     return outcome
-
-
-def _matches(earlier: _Digests | None, later: _Digests | None) -> bool:
-    return any(map(operator.eq, earlier or (), later or ()))
-
-
-def _constructed_digests(
-    definition: Definition, view: Reader, context: Context, method: Method, arguments: Raw
-) -> _Digests | None:
-    """Return the hashes of a JSON call after its constructors, or None if one of them fails."""
-    try:
-        constructed = run_function(
-            definition, view, lambda _: method.construct_arguments(arguments), context
-        )
-        return call_digests(method.name, method.arguments, constructed)
-    except Interrupted:
-        raise
-    except BaseException:  # noqa: BLE001 - a validator can raise any exception
-        return None
 
 
 def _count_large(view: Reader, records: dict[bytes, bytes | None], change: int) -> bool:

@@ -10,7 +10,7 @@ A `PageRequest` selects one of three things:
 
 `answer_page_query` returns a `RecordPage`: up to 1,000 encoded records or about 256 KiB. Each page
 also has the stored shape, which describes the fields and their types. With it, the tool can show
-the records (`values/json/`). If `has_more` is set, the tool requests the rest of the range.
+the records (`values/display.py`). If `has_more` is set, the tool requests the rest of the range.
 Each page is a separate read, so the pages of a running cluster can show different revisions.
 
 This module has only the two messages and the function that answers. The tool sends the request as

@@ -32,7 +32,7 @@ from raftify.objects.state.tables.index_definition import IndexDefinition
 from raftify.objects.state.tables.index_entries import IndexEntry
 from raftify.objects.store.records import Reader
 from raftify.objects.upgrades.passes import Pass, StepWork
-from raftify.objects.values.json.display import show_value
+from raftify.objects.values.display import show_value
 
 _ADVICE: Final = "Change or delete the record with the release that ran last, or with a migration"
 _ADVICE_AFTER_MIGRATION: Final = (

@@ -51,7 +51,7 @@ from raftify.objects.upgrades.passes import (
 )
 from raftify.objects.upgrades.staging import is_staged, staged_prefix
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.comparison import ClassField, adopt_json, compare_field, obstacles
+from raftify.objects.values.comparison import ClassField, compare_field, obstacles
 from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.plain import objects_in, positions_in_keys
@@ -407,7 +407,6 @@ class Plan:
         # The records that the older release creates will lack the fields that it does not have.
         for position, part in found.gone:
             layouts[position].added = sorted({*layouts[position].added, part})
-        adopt_json(self.fields[name], own.fields[name])
 
     def _build_indexes(self) -> None:
         """Add a pass for each index that is new, or whose table the upgrade replaces."""

@@ -10,7 +10,8 @@ parts.py       finds the mutable objects in a value
 shape.py       the fields of a class, and the description of them that the store keeps
 comparison.py  decides whether a new release can read the stored records
 plain.py       works on the plain data of another release, with layouts instead of classes
-json/          converts values to JSON and back, with or without the user's class
+display.py     shows stored values and types, without the user's class
+json_calls.py  lets pydantic convert the JSON of a call
 
 A hint is a type annotation. Plain data is what MessagePack can store. A shape describes the fields
 and the types of a `State` class.

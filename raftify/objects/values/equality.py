@@ -60,6 +60,7 @@ from raftify.objects.values.forms.classes import (
     UNSET,
     FieldsForm,
     listed,
+    pop_omitted,
     pop_version,
 )
 from raftify.objects.values.forms.scalars import Extension
@@ -82,6 +83,7 @@ def call_digests(name: str, form: Form, arguments: bytes | Raw) -> tuple[bytes, 
     try:
         plain = unpack(arguments, ArgumentBudget())
         pop_version(plain)  # a caller can repeat its call after an upgrade
+        pop_omitted(plain)
         hasher = _Hasher(omits_defaults=False)
         complete = hasher.run(form, plain)
         chosen = _Hasher(omits_defaults=True).run(form, plain) if hasher.has_defaults else complete

@@ -64,9 +64,9 @@ from msgspec import Struct
 from raftify.errors import ConfigError, MalformedMessage
 from raftify.errors.arguments import short_repr
 from raftify.objects.values.forms.advice import describe_wrong_type
-from raftify.objects.values.forms.aliases import json_values, member_names, split_alias
+from raftify.objects.values.forms.aliases import member_names, split_alias
 from raftify.objects.values.forms.basic import TypeLayout
-from raftify.objects.values.forms.hints import encoding_of, plain_hint
+from raftify.objects.values.forms.hints import plain_hint
 from raftify.objects.values.forms.resolution import hints_of
 from raftify.objects.values.forms.scalars import is_scalar_member, real_class
 
@@ -99,14 +99,11 @@ class KeyLayout(Struct, omit_defaults=True):
 
     Attributes:
         members: the values of an enum, or the positions in a named tuple, by stored name.
-        values: as in `TypeLayout`. Like `encoding`, it decides only the JSON of a key.
     """
 
     kind: str
     parts: list[KeyLayout] = []
     members: dict[str, int | str] = {}
-    values: dict[str, str] = {}
-    encoding: str = ""
 
 
 class FieldLayout(Struct):
@@ -412,7 +409,6 @@ def _part_of_enum(kind: type[Enum], place: str) -> _Part:
     uses_values = {type(member.value) for member in members.values()} in ({int}, {str})
     values = {name: member.value if uses_values else name for name, member in members.items()}
     part = _enum_part(kind, values, members)
-    part.layout.values = json_values(kind, members)
     stored = sorted(members.values(), key=part.pack)
     try:
         is_sorted = all(low < high for low, high in pairwise(stored))
@@ -452,8 +448,7 @@ def _part_of(declared: Any, place: str) -> _Part:
     if isinstance(hint, type):
         hint = real_class(hint)
         if (part := _SIMPLE.get(hint.__name__)) and part.kind is hint:
-            encoding = encoding_of(declared, place)
-            return part._replace(layout=KeyLayout(part.layout.kind, encoding=encoding))
+            return part
         if issubclass(hint, tuple) and hasattr(hint, "_fields") and hint._fields:
             return _part_of_named_tuple(hint, (), place)
         if issubclass(hint, Enum) and not issubclass(hint, Flag):

@@ -33,8 +33,8 @@ from msgspec import MsgspecError, Struct, convert, structs, to_builtins
 from raftify.errors import ConfigError
 from raftify.objects.state.definition import Definition
 from raftify.objects.values.codec import unpack
+from raftify.objects.values.display import show_value
 from raftify.objects.values.forms.basic import TypeLayout, pack
-from raftify.objects.values.json.display import show_value
 from raftify.objects.values.keys import FieldLayout, KeyLayout
 from raftify.testing.objects.release_jobs import job_functions
 

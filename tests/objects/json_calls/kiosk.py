@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from dataclasses import dataclass
 from decimal import Decimal
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta
 
@@ -27,6 +27,18 @@ class Offer:
     def __post_init__(self) -> None:
         if self.price < 0:
             raise ValueError(f"the price is negative (process {os.getpid()})")
+
+
+@dataclass
+class Left:
+    inner: Left | Right | None
+    side: Literal["left"]
+
+
+@dataclass
+class Right:
+    inner: Left | Right | None
+    side: Literal["right"]
 
 
 class Kiosk(State):
@@ -64,6 +76,10 @@ class Kiosk(State):
     def bulky(self) -> str:
         self.deliver("odd")
         return "\0" * 500_000  # JSON needs six bytes for each character
+
+    @command(time_limit=0.5)
+    def plant(self, tree: Left | Right) -> None:
+        """pydantic tries both classes at each level."""
 
     @command(internal=True)
     def write_off(self, item: str) -> int:

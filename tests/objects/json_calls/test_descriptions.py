@@ -12,7 +12,7 @@ from raftify.cli.objects.call import _print_method
 from raftify.objects.api.json_rpc import _status_of_exception
 from raftify.objects.leader.calls.json_calls import JsonAnswer, _describe
 from raftify.objects.state.definition import definition_of
-from raftify.objects.values.json.calls import show_exception
+from raftify.objects.values.json_calls import show_exception
 from raftify.raft.transport.services import StatusCode
 
 

@@ -19,7 +19,7 @@ TARGETS = {
     "machines": ("examples", r"^examples\.(?!support)"),
     "values": ("objects", r"objects\.values"),
     "json_calls": ("json_calls", r"json_calls|json_rpc|values\.json|cli\.objects\.call"),
-    "json_values": ("objects", r"objects\.values\.(json|forms)"),
+    "json_values": ("objects", r"objects\.values\.(json_calls|display|forms)"),
     "service": (
         "cluster",
         r"objects\.(api\.member|jobs|store|watch|leader\.(pipeline|shapes|calls))",

@@ -1,7 +1,7 @@
 """Runs a call whose arguments and result are JSON, and lists the methods for such callers.
 
-The caller has no class, so the member that runs the method converts the values (`values/json/`).
-That happens where the method runs: on a thread or in a child process, and within its time limit.
+The caller has no class, so the member that runs the method converts the values with pydantic
+(`values/json_calls.py`). That happens where the method runs, and within its time limit.
 The JSON becomes the bytes of an ordinary call, and that call runs like one from Python. So it has
 the same limits, validators and idempotency keys.
 
@@ -16,12 +16,16 @@ Invariants:
 - A JSON call cannot name the methods of `Locks`, except for `lock_holders`. They belong to a
   protocol with raftify's own client.
 - The arguments of an internal command are not converted for a client.
+- A thread converts only the JSON of an administrator, because it cannot be stopped inside pydantic.
+  `MemberService` refuses the others with `needs_administrator`.
 """
 
 from __future__ import annotations
 
 import difflib
 import inspect
+import json
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Final, TypeVar
 
@@ -32,14 +36,15 @@ from raftify.errors import (
     ConfigError,
     MalformedMessage,
     OutcomeUnknown,
+    PermissionDenied,
     QueryFailed,
     RaftifyError,
     UnsupportedCommand,
 )
-from raftify.objects.jobs.idempotency import run_with_key, split_key
+from raftify.objects.jobs.idempotency import result_of_json, run_with_key, split_key
 from raftify.objects.prefixes import JSON_PREFIX
 from raftify.objects.state.bases.locks import is_lock_method
-from raftify.objects.state.context import Context
+from raftify.objects.state.context import Context, Interrupted
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import (
     MAX_TRANSACTION_BYTES,
@@ -49,8 +54,7 @@ from raftify.objects.state.transaction import (
     run_query,
 )
 from raftify.objects.store.records import Reader
-from raftify.objects.values.json.calls import MethodJson, show_exception
-from raftify.objects.values.json.text import dump_json
+from raftify.objects.values.json_calls import Argument, MethodJson, show_exception
 from raftify.objects.values.methods import (
     Method,
     declared_classes,
@@ -63,6 +67,7 @@ from raftify.objects.values.methods import (
 )
 
 T = TypeVar("T")
+_Arguments = dict[str, Argument]
 
 #: A longer name is not compared with the names of the class, because that takes quadratic time.
 _MAX_COMPARED_NAME: Final = 60
@@ -147,6 +152,15 @@ def unknown_method(name: str, known: list[str]) -> UnsupportedCommand:
 # -- the member -----------------------------------------------------------------------------
 
 
+def needs_administrator() -> PermissionDenied:
+    """Return the error for the JSON of a client on a member without child processes."""
+    return PermissionDenied(
+        "this member runs the class on threads, which cannot be stopped while they convert JSON. "
+        "So it accepts JSON only from an administrator: start the members with `raftify-cli "
+        "serve`, or use a certificate with `--role admin`"
+    )
+
+
 def find_method(definition: Definition, name: str) -> Method:
     """Return the command or query that a JSON call names, or raise UnsupportedCommand."""
     method = definition.commands.get(name) or definition.queries.get(name)
@@ -189,14 +203,21 @@ def run_json_command(
     """Like `run_with_key`, for a JSON call. The key is optional."""
     key, json_call = split_key(data)
     try:
-        method, call = _convert_call(definition, json_call, context)
+        method, arguments = _parse_call(definition, json_call, context)
+        digest = _convert(definition, _json_of(method).digest, arguments) if key else b""
     except RaftifyError as error:
         return _failed(error)
-    if key:
-        header = data[: len(data) - len(json_call)]
-        outcome = run_with_key(definition, view, header + call, context, is_json=True)
-    else:
-        outcome = run_command(definition, view, call, context)
+    outcome = result_of_json(view, key, digest, context) if key else None
+    if outcome is None:
+        try:
+            call = _convert(definition, _json_of(method).encode_call, arguments)
+        except RaftifyError as error:
+            return _failed(error)
+        if key:
+            header = data[: len(data) - len(json_call)]
+            outcome = run_with_key(definition, view, header + call, context, json_digest=digest)
+        else:
+            outcome = run_command(definition, view, call, context)
     try:
         result = _convert_result(definition, method, outcome.result)
     except _NoJson as problem:
@@ -217,7 +238,8 @@ def run_json_command(
 def run_json_query(definition: Definition, reader: Reader, data: bytes, context: Context) -> bytes:
     """Like `run_query`, for `JSON_PREFIX` and a JSON call."""
     try:
-        method, call = _convert_call(definition, data[len(JSON_PREFIX) :], context)
+        method, arguments = _parse_call(definition, data[len(JSON_PREFIX) :], context)
+        call = _convert(definition, _json_of(method).encode_call, arguments)
     except RaftifyError as error:
         return encode_failure(error)
     result = run_query(definition, reader, call, context)
@@ -231,13 +253,25 @@ class _NoJson(Exception):
     """The result of a method cannot be converted."""
 
 
-def _convert_call(definition: Definition, data: bytes, context: Context) -> tuple[Method, bytes]:
-    """Return the method and the ordinary call for a JSON call, or raise the reason to refuse it."""
+def _parse_call(definition: Definition, data: bytes, context: Context) -> tuple[Method, _Arguments]:
+    """Return the method and the arguments of a JSON call, or raise the reason to refuse it."""
     name, arguments = split_call(data)
     method = find_method(definition, name)
     check_internal(method, context)
     text = _decode(bytes(arguments), bytes)
-    return method, definition.environment.new_context().run(_json_of(method).encode_call, text)
+    return method, _json_of(method).parse(text)
+
+
+def _convert(
+    definition: Definition, convert: Callable[[_Arguments], bytes], arguments: _Arguments
+) -> bytes:
+    """Run `convert` in the environment of the class. Each failure refuses only this call."""
+    try:
+        return definition.environment.new_context().run(convert, arguments)
+    except (Interrupted, ConfigError):
+        raise
+    except BaseException as error:  # noqa: BLE001 - a validator can even raise SystemExit
+        raise ConfigError(f"cannot convert the arguments: {describe_error(error)}") from None
 
 
 def _convert_result(definition: Definition, method: Method, result: bytes) -> bytes:
@@ -268,7 +302,7 @@ def _answer(method: Method, result: bytes) -> JsonAnswer:
     except Exception as error:  # noqa: BLE001 - the declared exception
         # Another release can have stored an exception that this one cannot create.
         if type(error).__name__ in classes:
-            data = dump_json(show_exception(error))
+            data = json.dumps(show_exception(error), ensure_ascii=False, separators=(",", ":"))
     return JsonAnswer(data, classes, failure_message(result))
 
 

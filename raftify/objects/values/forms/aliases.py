@@ -12,17 +12,13 @@ occurs twice, raise ConfigError. The modules that encode values apply these name
 
 from __future__ import annotations
 
-import json
-import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from enum import Enum
 from typing import Annotated, Any, Final, TypeVar, get_origin
 
 from raftify.errors import ConfigError
 
 _C = TypeVar("_C", bound=type)
-#: A number in JSON has at most 4,000 digits (`json/text.py`).
-_MAX_VALUE_BITS: Final = 13_000
 _ATTRIBUTE: Final = "__raftify_stored_as__"
 
 
@@ -73,23 +69,6 @@ def member_names(kind: type[Enum]) -> dict[str, Enum]:
     members = [(name, member) for name, member in kind.__members__.items() if member.name == name]
     check_unique([renamed.get(name, name) for name, _ in members], kind.__name__)
     return {renamed.get(name, name): member for name, member in members}
-
-
-def json_values(kind: type[Enum], members: Mapping[str, Enum]) -> dict[str, str]:
-    """Return the JSON text of the value of each of `members`, for a layout.
-
-    The result is empty if a value of `kind` has no JSON. A text keeps 1, 1.0 and True apart, and
-    can have more than the 64 bits of MessagePack.
-    """
-    if not all(_has_json(member.value) for member in kind.__members__.values()):
-        return {}
-    return {name: json.dumps(members[name].value) for name in sorted(members)}
-
-
-def _has_json(value: object) -> bool:
-    if type(value) is int:
-        return value.bit_length() <= _MAX_VALUE_BITS
-    return math.isfinite(value) if type(value) is float else type(value) in (str, bool)
 
 
 def split_alias(hint: Any, name: str, place: str) -> tuple[Any, str]:

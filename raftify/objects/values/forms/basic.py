@@ -50,14 +50,13 @@ from decimal import Decimal
 from enum import Enum, Flag
 from functools import reduce
 from types import NoneType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from msgspec import Struct, msgpack
 from msgspec.msgpack import Ext
 
 from raftify.errors.arguments import short_repr
 from raftify.objects.values.forms.advice import describe_wrong_type
-from raftify.objects.values.forms.aliases import json_values
 from raftify.objects.values.forms.budget import BUDGET
 from raftify.objects.values.forms.scalars import (
     CONVERSIONS,
@@ -91,8 +90,6 @@ _CHECKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 #: validator that depends on the time or on the release could otherwise keep a stored job from
 #: running.
 IS_STORED: Final = ContextVar("raftify.is_stored", default=False)
-#: True while the arguments of a call from JSON are read. Their constructors have not run yet.
-IS_FROM_JSON: Final = ContextVar("raftify.is_from_json", default=False)
 #: While `values/limits.py` examines a record, this gets each violation with its form and its plain
 #: data. If it returns True, `write` continues.
 TOLERATES: Final = ContextVar["Callable[[Form, Violation, Any], bool] | None"](
@@ -138,12 +135,6 @@ class TypeLayout(Struct, omit_defaults=True):
         defaults: the encoded constant defaults of a class. Empty bytes mean an optional key of a
             typed dict.
         added: fields of a class that old records lack. Only a stored shape has them.
-        values: the JSON text of the value of each member of an enum, if the values have one.
-        order: the fields of a named tuple. None for another type.
-        is_root: the class is a `RootModel` of pydantic.
-        encoding: the name of the `TextEncoding` of a `str` or of `bytes`.
-
-    The last four decide only the JSON of a value (`json/model.py`), and not its stored bytes.
     """
 
     kind: str
@@ -151,18 +142,6 @@ class TypeLayout(Struct, omit_defaults=True):
     names: list[str] = []
     defaults: dict[str, bytes] = {}
     added: list[str] = []
-    values: dict[str, str] = {}
-    order: list[str] | None = None
-    is_root: bool = False
-    encoding: str = ""
-
-
-class TextEncoding(NamedTuple):
-    """The encoding of a `str` or of `bytes` in JSON, such as base64. `decode` raises ValueError."""
-
-    name: str
-    encode: Callable[[bytes], bytes]
-    decode: Callable[[bytes], bytes]
 
 
 class Form:
@@ -185,8 +164,6 @@ class Form:
     is_immutable = True
     #: False if neither this form nor a form in it checks a limit.
     may_have_limits = False
-    #: Only for the JSON of a value, such as that of `Base64Bytes`.
-    encoding: TextEncoding | None = None
 
     def write(self, value: Any, depth: int) -> Any:
         """Return the plain data of `value`, or raise Mismatch."""
@@ -211,7 +188,7 @@ class Form:
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         """Describe this form. `position` returns the position of the layout of an inner form."""
-        return TypeLayout(self.kind, encoding=self.encoding.name if self.encoding else "")
+        return TypeLayout(self.kind)
 
     def fits(self, plain: Any) -> bool:
         """Return True if `plain` has the fields of this class, or is a member of this enum.
@@ -476,8 +453,7 @@ class EnumForm(Form):
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         kind = "flag" if issubclass(self._enum, Flag) else "enum"
-        members = {name.decode(): member for name, member in self._members.items()}
-        return TypeLayout(kind, names=[*members], values=json_values(self._enum, members))
+        return TypeLayout(kind, names=[name.decode() for name in self._members])
 
 
 def _sums(members: Mapping[str, Enum]) -> set[str]:

@@ -25,8 +25,6 @@ Invariants:
 - The validators of an argument run again on the member, because the caller can have another
   release. They get a copy: they can refuse the argument, but cannot change it. They do not run for
   the stored arguments of a job, or for a plain dataclass with an `InitVar`.
-- A caller with JSON has run no constructor. So its call gets the instance that the validators and
-  `__post_init__` have produced, as the call of a Python program would.
 - An attribute that is not a field would be lost, so encoding its instance raises Mismatch. The
   value of a `cached_property` is the exception. For the same reason, `check_constant` refuses a
   mutable class attribute of a record's class with ConfigError.
@@ -36,7 +34,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Container, Hashable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from copy import deepcopy
@@ -44,7 +42,7 @@ from dataclasses import dataclass, fields
 from datetime import tzinfo
 from enum import Enum
 from functools import cached_property
-from inspect import Parameter, get_annotations
+from inspect import get_annotations
 from logging import Logger
 from types import MappingProxyType, MemberDescriptorType
 from typing import Any, Final
@@ -53,7 +51,6 @@ from raftify.errors import ConfigError
 from raftify.errors.arguments import signature_of
 from raftify.objects.values.forms.aliases import class_name
 from raftify.objects.values.forms.basic import (
-    IS_FROM_JSON,
     IS_STORED,
     Form,
     Mismatch,
@@ -83,8 +80,8 @@ IGNORABLE: Final = 1
 ABSENT: Final = None
 #: A key of the map with all arguments: the version of the caller's class, unless it is 1.
 VERSION: Final = 2
-#: The value for `VERSION` in a call that a member has converted from JSON. Its caller has no class.
-FROM_JSON: Final = 0
+#: Another key of that map. It lists the fields that the objects in the JSON of a call have lacked.
+OMITTED: Final = 3
 #: The name of the field for the extra values of a model.
 EXTRA: Final = "__pydantic_extra__"
 
@@ -111,7 +108,7 @@ class Difference(Enum):
     MISSING = 1
     #: The reader lacks it, and has ignored it because the writer has passed the default.
     IGNORED = 2
-    #: The JSON of a call lacks this field of an object, so the reader has used the default.
+    #: The JSON of a call lacks this field of an object, so pydantic has used the default.
     OMITTED = 3
 
 
@@ -146,7 +143,7 @@ class Attribute:
 class FieldsForm(Form):
     """The form of the arguments of a call.
 
-    A subclass supports a kind of class with `take_apart`, `build`, `validate` and `create`.
+    A subclass supports a kind of class with `take_apart`, `build` and `validate`.
     """
 
     kind = "class"
@@ -164,8 +161,6 @@ class FieldsForm(Form):
         self.has_read_other_fields = False
         #: `read` calls `validate`. This is True only for arguments.
         self.validates = False
-        #: `read` calls `create` for a call from JSON. This is True only for arguments.
-        self.has_constructor = False
 
     def define(self, attributes: list[Attribute]) -> None:
         """Set the fields. This follows `__init__`, because a field can refer to this form."""
@@ -212,14 +207,6 @@ class FieldsForm(Form):
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         """Run the validators of the class on `values`, and return the instance that they give."""
 
-    def create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
-        """Return the instance that the constructor gives for the fields in the JSON of a call."""
-        return self.validate(values, plain)
-
-    def needs_from_json(self, attribute: Attribute) -> bool:
-        """Return True if the JSON of an argument must have this field."""
-        return attribute.factory is None and not attribute.is_optional
-
     def write(self, value: Any, depth: int) -> Any:
         if type(value) not in self.types:
             raise self.wrong(value)
@@ -259,11 +246,6 @@ class FieldsForm(Form):
         values, is_complete = self._read_fields(plain, depth)
         if not is_complete or len(plain) - (UNSET in plain) != len(values):
             self._check_unknown(plain, is_complete=is_complete)
-        if self.has_constructor and IS_FROM_JSON.get():
-            try:
-                return self.create(values, plain)
-            except Exception as error:  # noqa: BLE001 - a validator can raise any
-                raise Violation(f"{self.label} does not accept its fields: {error}") from None
         if self.validates and not IS_STORED.get():
             try:
                 self.validate(self._copy_fields(values), plain)
@@ -298,16 +280,9 @@ class FieldsForm(Form):
         attribute = self._by_name[name]
         if budget := BUDGET.get():
             budget.spend_values(1)
-        if type(self) is FieldsForm and attribute.factory and IS_FROM_JSON.get():
-            # The constructors of a parameter's default have run, and a second run could change it.
-            default = attribute.factory()
-            values[name] = default if attribute.is_optional else deepcopy(default)
-            return
         # An omitted parameter only gets its default. A typed dict notes its optional keys itself.
         if type(self) is not FieldsForm and not attribute.is_optional:
             self._note(Difference.MISSING, [attribute.stored_name])
-        if self.has_constructor and IS_FROM_JSON.get():
-            return  # the constructor gives the default
         if attribute.default is not MISSING:
             values[name] = attribute.form.read(attribute.default, 0)
         elif attribute.factory and self.purpose is not Purpose.RECORD:
@@ -328,8 +303,6 @@ class FieldsForm(Form):
 
     def _note(self, difference: Difference, names: Collection[str]) -> None:
         """Add `names` to `DIFFERENCES`."""
-        if difference is Difference.MISSING and IS_FROM_JSON.get():
-            difference = Difference.OMITTED
         differences = DIFFERENCES.get()
         if differences is None and names and self.purpose is Purpose.ARGUMENT:
             differences = set()
@@ -352,7 +325,6 @@ class FieldsForm(Form):
                 for a in self._sorted
                 if a.is_optional or a.default is not MISSING
             },
-            is_root=getattr(self.owner, "__pydantic_root_model__", False),
         )
 
 
@@ -390,7 +362,6 @@ class NamedTupleForm(FieldsForm):
     def __init__(self, owner: Any, purpose: Purpose) -> None:
         super().__init__(owner, purpose)
         self.types = (owner,)
-        self.has_constructor = purpose is Purpose.ARGUMENT
 
     def define(self, attributes: list[Attribute]) -> None:
         super().define(attributes)
@@ -402,14 +373,6 @@ class NamedTupleForm(FieldsForm):
 
     def build(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         return tuple.__new__(self.owner, values.values())
-
-    def create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
-        return self.owner(**values)
-
-    def layout(self, position: Callable[[Form], int]) -> TypeLayout:
-        layout = super().layout(position)
-        layout.order = [attribute.stored_name for attribute in self.attributes]
-        return layout
 
 
 class DataclassForm(FieldsForm):
@@ -427,7 +390,6 @@ class DataclassForm(FieldsForm):
         self._set: Callable[..., None] = setattr if owner.__setattr__ is _set else _set
         self._is_pydantic = hasattr(owner, "__pydantic_validator__")
         self._check = ModelCheck(owner)
-        self.has_constructor = purpose is Purpose.ARGUMENT
         if purpose is Purpose.RECORD:
             _check_class_attributes(owner.__mro__, owner.__dataclass_fields__)
 
@@ -473,42 +435,6 @@ class DataclassForm(FieldsForm):
             return self._check.run({name: values[name] for name in given}, {})
         return self.owner(**{name: values[name] for name in self._parameters})
 
-    def create(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
-        given = {name: item for name, item in values.items() if name not in self._computed}
-        if self._is_pydantic:
-            instance = self._check.run(given, {})
-        else:
-            given = _constructor_arguments(self._parameters, given)
-            instance = self.owner(**given)
-        # A caller in Python could also assign the other fields after the constructor.
-        for name in values.keys() - given.keys():
-            _set(instance, name, values[name])
-        return instance
-
-    def needs_from_json(self, attribute: Attribute) -> bool:
-        return attribute.name not in self._computed and super().needs_from_json(attribute)
-
-    def _read_missing(self, name: str, values: dict[str, Any]) -> None:
-        # The constructor computes a field without a default, so omitting it resets nothing.
-        is_computed = name in self._computed and self._by_name[name].factory is None
-        if not (is_computed and IS_FROM_JSON.get()):
-            super()._read_missing(name, values)
-
-
-def _constructor_arguments(
-    parameters: Mapping[str, Parameter], values: dict[str, Any]
-) -> dict[str, Any]:
-    """Return the `values` that a constructor takes. Raise TypeError if it needs another one."""
-    takes_all = False
-    for name, each in parameters.items():
-        if each.kind is each.VAR_KEYWORD:
-            takes_all = True
-        elif name not in values and each.default is each.empty and each.kind != each.VAR_POSITIONAL:
-            raise TypeError(
-                f"its constructor needs `{name}`: make it a field, or give it a default"
-            )
-    return {name: item for name, item in values.items() if takes_all or name in parameters}
-
 
 class ModelForm(FieldsForm):
     """A pydantic model.
@@ -532,7 +458,6 @@ class ModelForm(FieldsForm):
         # Optimized: the descriptors are faster than `object.__setattr__`, which looks for them.
         self._setters = [_setter(owner, name) for name in _MODEL_SLOTS]
         self.validates = purpose is Purpose.ARGUMENT
-        self.has_constructor = self.validates
         if purpose is Purpose.RECORD:
             # pydantic checks the attributes of its models, but not those of their other bases.
             mixins = [b for b in owner.__mro__ if not hasattr(b, "__pydantic_root_model__")]
@@ -557,7 +482,9 @@ class ModelForm(FieldsForm):
             self._generated = {
                 a.stored_name
                 for a in self.attributes
-                if a.default is MISSING and a.name != EXTRA and not self.needs_from_json(a)
+                if a.default is MISSING
+                and a.name != EXTRA
+                and not self.owner.__pydantic_fields__[a.name].is_required()
             }
 
     def take_apart(self, value: Any) -> dict[str, Any]:
@@ -640,10 +567,6 @@ class ModelForm(FieldsForm):
                     names.add(attribute.name)
         return names
 
-    def needs_from_json(self, attribute: Attribute) -> bool:
-        # Only pydantic can run a default factory that takes the other fields.
-        return bool(self.owner.__pydantic_fields__[attribute.name].is_required())
-
     def validate(self, values: dict[str, Any], plain: dict[Any, Any]) -> Any:
         names = self._given(plain)
         if len(names) == len(values):  # each field is set, and there are no extra values
@@ -687,6 +610,15 @@ def pop_version(arguments: Any) -> int:
     """Remove `VERSION` from the plain data of the arguments, which can be invalid. Return it."""
     version = arguments.pop(VERSION, 1) if type(arguments) is dict else 1
     return version if type(version) is int else 1
+
+
+def pop_omitted(arguments: Any) -> Iterable[str]:
+    """Like `pop_version`, for `OMITTED`."""
+    if type(arguments) is not dict or OMITTED not in arguments:
+        return ()
+    names = listed(arguments, OMITTED)
+    del arguments[OMITTED]
+    return names
 
 
 def _has_default(attribute: Attribute, plain: dict[Any, Any]) -> bool:

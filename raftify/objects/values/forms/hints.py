@@ -69,17 +69,14 @@ from raftify.objects.values.forms.basic import (
 from raftify.objects.values.forms.classes import EXTRA, MISSING, Attribute, FieldsForm, Purpose
 from raftify.objects.values.forms.pydantic_types import (
     CheckedForm,
-    ModelLimitsForm,
     RecordForm,
     check_supported,
     checks_in,
-    customizes_json,
     is_encoded_text,
     pydantic_name,
     record_checks_in,
     recursive_model,
     value_hint,
-    with_encoding,
 )
 from raftify.objects.values.forms.resolution import (
     Reference,
@@ -125,8 +122,6 @@ class FormBuilder:
         self._checks_limits = checks_limits or purpose is Purpose.ARGUMENT
         #: True if a hint has a limit such as `Field(ge=0)`, even if the forms do not check it.
         self.has_limits = False
-        #: True if a hint of a result has a serializer of pydantic, or a similar setting.
-        self.has_serializers = False
         #: The forms of all classes in the hints. A class follows the classes of its fields, unless
         #: they refer back to it.
         self.classes: list[FieldsForm] = []
@@ -167,13 +162,11 @@ class FormBuilder:
             if (option, notes) in options[:position]:
                 continue
             check_supported(option, notes, place, is_argument=self.purpose is Purpose.ARGUMENT)
-            if self.purpose is Purpose.RESULT and customizes_json(option, notes):
-                self.has_serializers = True
             if get_origin(option) is Literal:
                 for value in get_args(option):
                     literals.setdefault(type(value), []).append(value)
                 continue
-            form = self._with_encoding(self._single(option, place), notes)
+            form = self._single(option, place)
             # With this setting, a pydantic model holds the value of an enum instead of its member.
             allows_values = getattr(self._owner, "model_config", {}).get("use_enum_values")
             if allows_values and isinstance(form, basic.EnumForm):
@@ -184,22 +177,13 @@ class FormBuilder:
             members.append((aliases[0] if aliases else None, form))
         members += [(None, _literal(kind, values, place)) for kind, values in literals.items()]
         if any(form.unwrap() is ANY for _, form in members):
-            if all(
-                form.unwrap() in (ANY, *SCALARS.values()) or form.encoding for _, form in members
-            ):
+            if all(form.unwrap() in (ANY, *SCALARS.values()) for _, form in members):
                 return _merged(ANY, members)
             raise ConfigError(f"{place} has a union with Any: name each class, or use only Any")
         tagged = _with_tags(_without_repetitions(members), place)
         if len(tagged) == 1:
             return tagged[0][1]
         return basic.UnionForm(tagged, guesses=self.purpose is not Purpose.RECORD)
-
-    def _with_encoding(self, form: Form, notes: tuple[Any, ...]) -> Form:
-        """Return `form` with the encoding of its JSON. A record has that of an argument."""
-        owner = self._owner
-        config = getattr(owner, "model_config", None) or getattr(owner, "__pydantic_config__", {})
-        setting = "ser_json_bytes" if self.purpose is Purpose.RESULT else "val_json_bytes"
-        return with_encoding(form, notes, config.get(setting))
 
     def _with_checks(self, form: Form, hint: Any, notes: tuple[Any, ...], place: str) -> Form:
         """Return `form` with the limits and the other checks in `notes` that this purpose needs."""
@@ -220,7 +204,7 @@ class FormBuilder:
             return CheckedForm(form, limits, checks)
         if not (limits and self._checks_limits):
             return form
-        return LimitedForm(form, limits) if needs_checks else ModelLimitsForm(form, limits)
+        return LimitedForm(form, limits)
 
     def _single(self, hint: Any, place: str) -> Form:
         """Return the form of a hint that is not a union."""
@@ -383,13 +367,6 @@ def plain_hint(hint: Any, place: str) -> Any:
     if len(options) > 1 and all(get_origin(option.hint) is Literal for option in options):
         return Literal[tuple(option.hint for option in options)]
     return options[0].hint if len(options) == 1 else hint
-
-
-def encoding_of(hint: Any, place: str) -> str:
-    """Return the name of the encoding of a hint such as `Base64Bytes`, or ""."""
-    kind, notes = next(iter(_options(hint, (), place)))
-    encoding = with_encoding(SCALARS.get(kind, ANY), notes, None).encoding
-    return encoding.name if encoding else ""
 
 
 def without_none(hint: Any, place: str) -> Any:

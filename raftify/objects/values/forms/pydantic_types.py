@@ -18,8 +18,7 @@ as `pattern` at the end of the command, together with the other limits (`values/
 
 Invariants:
 
-- The result of a check is dropped, so a check never changes a value. Only a call from JSON uses the
-  instance of `ModelCheck`, because its caller has not run the validators.
+- The result of a check is dropped, so a check never changes a value.
 - No check depends on the member's files or modules: such types are refused as arguments.
 - pydantic is recognized by its attributes, and never imported, because it is optional.
 """
@@ -28,14 +27,11 @@ from __future__ import annotations
 
 import re
 import sys
-from base64 import b64decode, b64encode, urlsafe_b64decode, urlsafe_b64encode
-from binascii import hexlify, unhexlify
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
-from copy import copy
 from datetime import date, datetime
 from decimal import Decimal
-from functools import cached_property, partial
+from functools import cached_property
 from ipaddress import (
     IPv4Address,
     IPv4Interface,
@@ -49,11 +45,8 @@ from typing import Any, Final, get_args, get_origin
 from raftify.errors import ConfigError
 from raftify.objects.values.forms.aliases import annotate
 from raftify.objects.values.forms.basic import (
-    IS_FROM_JSON,
-    IS_STORED,
     Form,
     LimitedForm,
-    TextEncoding,
     Violation,
     constraints_in,
 )
@@ -103,20 +96,6 @@ _RECORD_CHECKS: Final[dict[Any, tuple[str, ...]]] = {
 }
 #: Attributes of metadata that can change a value. `func` is that of a validator.
 _CHANGES: Final = ("func", "strip_whitespace", "to_lower", "to_upper")
-_BASE64: Final = TextEncoding("base64", b64encode, b64decode)
-_BASE64_URL: Final = TextEncoding("base64url", urlsafe_b64encode, urlsafe_b64decode)
-_HEX: Final = TextEncoding("lower-case hex", hexlify, unhexlify)
-#: The encodings that a tool can apply without the class, by name.
-ENCODINGS: Final = {each.name: each for each in (_BASE64, _BASE64_URL, _HEX)}
-_BYTES_SETTINGS: Final[dict[str | None, TextEncoding]] = {"base64": _BASE64_URL, "hex": _HEX}
-#: The settings and the decorators of a class that change its JSON.
-_JSON_SETTINGS: Final = (
-    "json_encoders",
-    "ser_json_temporal",
-    "ser_json_timedelta",
-    "serialize_by_alias",
-)
-_JSON_DECORATORS: Final = ("computed_fields", "field_serializers", "model_serializers")
 _EXTRA: Final = "__pydantic_extra__"
 
 
@@ -151,46 +130,6 @@ def recursive_model(hint: Any, owner: Any) -> type | None:
 def is_encoded_text(note: Any) -> bool:
     """Return True for the metadata of a type such as `Base64Str` or `Base64Bytes`."""
     return any(pydantic_name(kind) in ("EncodedStr", "EncodedBytes") for kind in type(note).__mro__)
-
-
-def with_encoding(form: Form, notes: tuple[Any, ...], setting: str | None) -> Form:
-    """Return `form`, or a copy with the encoding that pydantic uses for its JSON.
-
-    Args:
-        setting: `val_json_bytes` or `ser_json_bytes` of the enclosing model.
-    """
-    encoding = _BYTES_SETTINGS.get(setting) if form.kind == "bytes" else None
-    for encoder in (note.encoder for note in notes if is_encoded_text(note)):
-        name = encoder.get_json_format()
-        if pydantic_name(encoder) not in ("Base64Encoder", "Base64UrlEncoder"):
-            name = f"the custom encoding {name}"  # it can call itself "base64", too
-        encoding = TextEncoding(name, encoder.encode, encoder.decode)
-    if encoding is None or form.kind not in ("str", "bytes"):
-        return form
-    encoded = copy(form)
-    encoded.encoding = encoding
-    return encoded
-
-
-def customizes_json(hint: Any, notes: tuple[Any, ...]) -> bool:
-    """Return True if a class or its metadata tells pydantic to write other JSON than the usual."""
-    if any(pydantic_name(type(note)).endswith("Serializer") for note in notes):
-        return True
-    kind = get_origin(hint) or hint
-    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
-    if any(map(config.get, _JSON_SETTINGS)):
-        return True
-    decorators = getattr(kind, "__pydantic_decorators__", None)
-    if any(getattr(decorators, name, None) for name in _JSON_DECORATORS):
-        return True
-    fields = [*getattr(kind, "__pydantic_fields__", {}).values(), *notes]
-    return any(getattr(each, name, None) for each in fields for name in ("exclude", "exclude_if"))
-
-
-def dump_with_pydantic(hint: Any) -> Callable[[Any], bytes]:
-    """Return the function with which pydantic writes the JSON of a value."""
-    # The text of a warning has the value, which can be private.
-    return partial(sys.modules["pydantic"].TypeAdapter(hint).dump_json, warnings=False)
 
 
 def check_supported(hint: Any, notes: tuple[Any, ...], place: str, *, is_argument: bool) -> None:
@@ -303,20 +242,6 @@ class RecordForm(LimitedForm):
                 violation = Violation(f"the value violates {self._text}")
                 violation.limit = self._text
                 raise violation from None
-
-
-class ModelLimitsForm(LimitedForm):
-    """Checks the limits of a field of a pydantic class.
-
-    A value from JSON is still the input of the validators, which can strip or clamp it. So pydantic
-    checks its limits, at their place among the validators.
-    """
-
-    def read(self, plain: Any, depth: int) -> Any:
-        value = self._inner.read(plain, depth)
-        if not (IS_STORED.get() or IS_FROM_JSON.get()):
-            self._check(value)
-        return value
 
 
 class ModelCheck:
