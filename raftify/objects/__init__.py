@@ -3,7 +3,8 @@
 Only the leader runs a command, and the log contains the records that it changed. The code of a
 command can run again, for example after a failover, but the command takes effect at most once.
 
-    values/    encodes values, keys, arguments and results, and describes their shape
+    values/    encodes values, keys, arguments and results
+    shapes/    describes the fields of a class, and compares them with those of another release
     store/     the records of a member: the state machine of layer 1. It runs no code of the user
     state/     `State` and `Table`: runs one command or read on records
     jobs/      timers, periodic commands, effects and idempotency keys

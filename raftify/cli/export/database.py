@@ -30,6 +30,7 @@ from typing import Any, Final
 
 from raftify.cli.export.cells import Cell, SqlValue, cell_of, kinds_of, sql_type
 from raftify.errors import ConfigError, MalformedMessage
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.state.bases.locks import LOCK_FIELDS
 from raftify.objects.store.records import after_prefix, field_prefix
 from raftify.objects.store.replica import Replica
@@ -37,7 +38,6 @@ from raftify.objects.values.display import complete_record, decoding, describe_k
 from raftify.objects.values.forms.basic import ANY, Mismatch, TypeLayout
 from raftify.objects.values.forms.classes import EXTRA
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
-from raftify.objects.values.shape import Shape
 
 _FIELDS: Final = "raftify_fields"
 _SOURCE: Final = "raftify_export"

@@ -24,11 +24,11 @@ from typing import Final
 from msgspec import MsgspecError, msgpack
 
 from raftify.errors import MalformedMessage, RaftifyError
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.store.records import FRAMEWORK, SHAPE, ChangeEntry, Changes, after_prefix
 from raftify.objects.store.snapshot import MAGIC, read_records
 from raftify.objects.values.display import show_key, show_value
 from raftify.objects.values.keys import KeyLayout
-from raftify.objects.values.shape import Shape
 from raftify.raft.sessions import split_snapshot, without_header
 from raftify.raft.storage import LogReader
 

@@ -41,6 +41,7 @@ from raftify.errors import (
 from raftify.errors.arguments import user_path
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.text import printable
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.store.pages import (
     MAX_PAGE_RECORDS,
     PageRequest,
@@ -50,7 +51,6 @@ from raftify.objects.store.pages import (
 from raftify.objects.store.records import after_prefix, field_prefix
 from raftify.objects.values.display import describe_field, parse_bound, show_key, show_value
 from raftify.objects.values.keys import FieldLayout
-from raftify.objects.values.shape import Shape
 from raftify.raft.client import RaftServiceClient
 from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
 

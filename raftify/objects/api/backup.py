@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any, Generic, NoReturn
 from raftify.errors import ConfigError, MalformedMessage, StorageCorrupted, UpgradeRefused
 from raftify.errors.arguments import user_path
 from raftify.objects.api.rebuild import temporary_replica, upgrade_copy
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.checks import LoadedRecords
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, Marker, definition_of
@@ -41,7 +42,6 @@ from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.steps import Upgrade
 from raftify.objects.values.forms.basic import Mismatch
 from raftify.objects.values.methods import split_call
-from raftify.objects.values.shape import Field
 from raftify.raft.api.replay import ReplayProgress
 
 

@@ -19,11 +19,11 @@ from __future__ import annotations
 from collections import Counter
 from typing import Final
 
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.store.jobs import PERIODIC_PREFIX, JobRecord, Jobs, JobState, Sweep, decode_job
 from raftify.objects.store.records import Reader
-from raftify.objects.values.shape import Field
 
 #: `count_held_jobs` names at most this number of causes.
 _MAX_CAUSES: Final = 20

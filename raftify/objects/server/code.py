@@ -29,8 +29,8 @@ from raftify.concurrency.processes.subprocesses import (
     working_directory,
 )
 from raftify.errors import ConfigError
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.state.definition import Definition, definition_of
-from raftify.objects.values.shape import Shape
 
 
 class ClassCode:

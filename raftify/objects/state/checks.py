@@ -41,8 +41,8 @@ from itertools import count
 from types import FrameType
 from typing import Any, Final, NamedTuple, NoReturn
 
+from raftify.objects.shapes.shape import Field
 from raftify.objects.values.limits import LimitedRecord, new_violation
-from raftify.objects.values.shape import Field
 
 #: A read keeps this number of the records that it has used last. Otherwise a loop that looks up
 #: two large records would decode them in each pass.

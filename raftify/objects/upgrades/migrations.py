@@ -37,6 +37,7 @@ from raftify.errors import CommandFailed, RaftifyError, StorageError, UpgradeRef
 from raftify.errors.arguments import short_repr
 from raftify.errors.tracebacks import with_place
 from raftify.objects.failures import log_failure
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.bases.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.checks import Content
 from raftify.objects.state.context import Interrupted
@@ -47,7 +48,6 @@ from raftify.objects.store.records import Changes
 from raftify.objects.upgrades.passes import Pass, StepWork
 from raftify.objects.values.forms.basic import pack
 from raftify.objects.values.methods import Method
-from raftify.objects.values.shape import Field
 
 #: `_Transaction.key` while no record is being converted.
 _NO_KEY: Final = object()

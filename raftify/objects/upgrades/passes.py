@@ -31,16 +31,16 @@ from msgspec import Struct
 from raftify.errors import MalformedMessage, UpgradeRefused
 from raftify.errors.arguments import short_repr
 from raftify.objects.jobs.releases import describe_missing, must_have_code
+from raftify.objects.shapes.comparison import ClassField
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import MAX_TRANSACTION_BYTES
 from raftify.objects.store.jobs import RECORDS, decode_job
 from raftify.objects.store.records import COUNT, Changes, Reader, after_prefix
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.comparison import ClassField
 from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.plain import objects_in
-from raftify.objects.values.shape import Field
 
 #: An upper bound for the bytes that the encoding of an entry adds to each record.
 RECORD_BYTES: Final = 8

@@ -35,6 +35,8 @@ from functools import cached_property
 from hashlib import sha256
 
 from raftify.errors import MalformedMessage, UpgradeRefused
+from raftify.objects.shapes.comparison import ClassField, compare_field, obstacles
+from raftify.objects.shapes.shape import Catalog, Field, Shape
 from raftify.objects.state.bases.migration import Migration, SourceMethod, SourceTypes
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.state.tables.index_catalog import next_catalog, prefix_of_entries
@@ -51,11 +53,9 @@ from raftify.objects.upgrades.passes import (
 )
 from raftify.objects.upgrades.staging import is_staged, staged_prefix
 from raftify.objects.values.codec import unpack
-from raftify.objects.values.comparison import ClassField, compare_field, obstacles
 from raftify.objects.values.forms.basic import TypeLayout, pack
 from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.plain import objects_in, positions_in_keys
-from raftify.objects.values.shape import Catalog, Field, Shape
 
 
 class Plan:

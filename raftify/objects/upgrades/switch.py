@@ -22,6 +22,7 @@ from __future__ import annotations
 
 from msgspec import structs
 
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.tables.index_catalog import dropped_ranges, unfinished_range
 from raftify.objects.store.records import (
@@ -35,7 +36,6 @@ from raftify.objects.store.records import (
 from raftify.objects.upgrades.passes import StepWork
 from raftify.objects.upgrades.plan import Plan
 from raftify.objects.upgrades.staging import all_staged_ranges, ranges_of
-from raftify.objects.values.shape import Shape
 
 
 def switch(definition: Definition, plan: Plan) -> Changes:

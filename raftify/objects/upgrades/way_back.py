@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
+from raftify.objects.shapes.comparison import compare_field
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.tables.index_definition import UNIQUE_SUFFIX
 from raftify.objects.upgrades.plan import Plan
-from raftify.objects.values.comparison import compare_field
 
 
 class WayBack(NamedTuple):

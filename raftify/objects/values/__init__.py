@@ -1,4 +1,4 @@
-"""Encodes values, keys, arguments and results as data, and describes their shape (decision 37).
+"""Encodes values, keys, arguments and results as data (decision 37).
 
 codec.py       encodes the values of one type hint
 methods.py     encodes the calls, results and exceptions of a method
@@ -7,12 +7,9 @@ keys.py        encodes the keys of a table, in their order
 forms/         converts the values of a type hint to plain data and back
 limits.py      checks the limits of records, such as `Field(ge=0)`
 parts.py       finds the mutable objects in a value
-shape.py       the fields of a class, and the description of them that the store keeps
-comparison.py  decides whether a new release can read the stored records
 plain.py       works on the plain data of another release, with layouts instead of classes
 display.py     shows stored values and types, without the user's class
 json_calls.py  lets pydantic convert the JSON of a call
 
-A hint is a type annotation. Plain data is what MessagePack can store. A shape describes the fields
-and the types of a `State` class.
+A hint is a type annotation. Plain data is what MessagePack can store.
 """

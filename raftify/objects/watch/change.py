@@ -25,12 +25,12 @@ from collections.abc import Callable, ItemsView, Mapping, MutableMapping
 from typing import Any, Final, Generic, TypeVar, cast
 
 from raftify.errors import ConfigError, MalformedMessage
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.state import State
 from raftify.objects.state.tables.table import K, Table, V
 from raftify.objects.store.records import FRAMEWORK, LoggedTransaction, after_prefix
 from raftify.objects.values.keys import KeyCodec
-from raftify.objects.values.shape import Field
 
 S = TypeVar("S", bound=State)
 

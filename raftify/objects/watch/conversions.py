@@ -18,10 +18,10 @@ Invariants:
 from __future__ import annotations
 
 from raftify.errors import ShapeMismatch, Upgrading
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.state.definition import Definition, definition_of
 from raftify.objects.store.records import FRAMEWORK, SHAPE, Changes, after_prefix, field_prefix
 from raftify.objects.upgrades.staging import is_staged
-from raftify.objects.values.shape import Shape
 
 
 def selects(low: bytes, high: bytes, prefix: bytes) -> bool:

@@ -58,6 +58,7 @@ from raftify.errors import (
     QuotaExceeded,
     UnsupportedCommand,
 )
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.records import (
     END,
@@ -70,7 +71,6 @@ from raftify.objects.store.records import (
     after_prefix,
 )
 from raftify.objects.store.replica import Replica
-from raftify.objects.values.shape import Shape
 from raftify.objects.watch.conversions import (
     check_versions,
     last_conversion,

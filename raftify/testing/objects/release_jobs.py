@@ -12,10 +12,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Final
 
+from raftify.objects.shapes.comparison import compare_field
 from raftify.objects.state.bases.locks import is_lock_method
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
-from raftify.objects.values.comparison import compare_field
 from raftify.objects.values.forms.basic import layouts_of
 from raftify.objects.values.keys import FieldLayout
 from raftify.objects.values.methods import Method

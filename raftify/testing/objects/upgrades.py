@@ -18,6 +18,7 @@ from typing import cast
 from raftify.errors import ConfigError
 from raftify.errors.arguments import short_repr
 from raftify.objects.jobs.releases import count_held_jobs
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.memory import DirectAccess, NoRecords
@@ -25,7 +26,6 @@ from raftify.objects.state.state import S, State
 from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import END, SHAPE, Changes
 from raftify.objects.upgrades.steps import Upgrade
-from raftify.objects.values.shape import Shape
 from raftify.testing.objects.clock import Clock
 from raftify.testing.objects.releases import checked_definition
 

@@ -49,6 +49,7 @@ from msgspec import structs
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import text
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.jobs.effects import EffectFunction, method_for_job, mistake
 from raftify.objects.store.jobs import (
     MAX_NAME_BYTES,
@@ -62,7 +63,6 @@ from raftify.objects.store.jobs import (
 from raftify.objects.store.records import after_prefix
 from raftify.objects.tracing import with_current_span
 from raftify.objects.values.methods import Method
-from raftify.objects.values.shape import Field
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -31,10 +31,10 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from raftify.errors import UnsupportedCommand
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.checks import Record
 from raftify.objects.values.forms.basic import pack
 from raftify.objects.values.plain import objects_in
-from raftify.objects.values.shape import Field
 
 
 def has_name(field: Field, names: set[str]) -> bool:

@@ -22,10 +22,10 @@ from collections.abc import Container, Iterable
 from functools import lru_cache
 from typing import Final
 
+from raftify.objects.shapes.comparison import reads_keys
+from raftify.objects.shapes.shape import Catalog, Shape, StoredIndex
 from raftify.objects.state.tables.index_definition import PREFIX_BYTES, IndexDefinition
 from raftify.objects.store.records import FRAMEWORK, after_prefix
-from raftify.objects.values.comparison import reads_keys
-from raftify.objects.values.shape import Catalog, Shape, StoredIndex
 
 #: The prefix of all entries. The number of the index follows.
 ENTRIES: Final = FRAMEWORK + b"i"

@@ -34,14 +34,14 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple, NoReturn, get_args, get_origin
 
 from raftify.errors import ConfigError
+from raftify.objects.shapes.comparison import reads_keys
+from raftify.objects.shapes.shape import Field
 from raftify.objects.store.records import MAX_KEY_BYTES
 from raftify.objects.values.codec import Codec
-from raftify.objects.values.comparison import reads_keys
 from raftify.objects.values.forms.aliases import split_alias
 from raftify.objects.values.forms.hints import attribute_hints, plain_hint, without_none
 from raftify.objects.values.forms.resolution import hints_of
 from raftify.objects.values.keys import IndexKeyCodec, KeyCodec, has_none
-from raftify.objects.values.shape import Field
 
 #: The values of a record that decide its entry: those of the key, and then that of the condition.
 Parts = tuple[Any, ...]

@@ -32,6 +32,7 @@ from operator import is_
 from typing import Any, Final, NoReturn
 
 from raftify.errors import NotUnique, Upgrading
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.context import MAX_TOUCHED_RECORDS, Scope
 from raftify.objects.state.jobs.effects import mistake
 from raftify.objects.state.tables.index_catalog import stored_prefix
@@ -39,7 +40,6 @@ from raftify.objects.state.tables.index_definition import IndexDefinition, Parts
 from raftify.objects.state.tables.index_entries import Entries, IndexEntry
 from raftify.objects.state.tables.table import _DELETED, K, Table, V
 from raftify.objects.store.records import after_prefix
-from raftify.objects.values.shape import Field
 
 #: Up to this number of records, comparing them is cheaper than asking if the code refers to them.
 _FEW_RECORDS: Final = 16

@@ -41,11 +41,11 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from msgspec import structs
 
+from raftify.objects.shapes.shape import Field, Shape
 from raftify.objects.values.codec import Codec, unpack
 from raftify.objects.values.forms.basic import Form, TypeLayout, forms_in, pack, wire_of
 from raftify.objects.values.forms.classes import UNSET, FieldsForm, listed
 from raftify.objects.values.plain import is_fixed_tuple, items_of, members_by_wire
-from raftify.objects.values.shape import Field, Shape
 
 #: A transaction forgets the objects that its code has dropped when it has this number of them.
 _MIN_ORIGINS: Final = 1024

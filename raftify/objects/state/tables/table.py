@@ -51,13 +51,13 @@ from uuid import UUID
 
 from raftify.errors import ConfigError, StorageError
 from raftify.errors.arguments import check_int
+from raftify.objects.shapes.shape import Field
 from raftify.objects.state.checks import Record
 from raftify.objects.state.context import Scope, used_after_end
 from raftify.objects.state.jobs.effects import mistake
 from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import COUNT, MAX_KEY_BYTES, Changes, after_prefix
 from raftify.objects.values.keys import has_none
-from raftify.objects.values.shape import Field
 
 TableKey: TypeAlias = "str | bytes | float | Decimal | UUID | date | Enum | tuple[TableKey, ...]"
 

@@ -18,6 +18,7 @@ from typing import Any
 
 from msgspec import msgpack
 
+from raftify.objects.shapes.shape import Shape
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import definition_of
 from raftify.objects.state.tables.index_catalog import ENTRIES
@@ -36,7 +37,6 @@ from raftify.objects.store.records import (
 )
 from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.staging import is_staged
-from raftify.objects.values.shape import Shape
 from tests.robustness.simulation.objects.audit import Records
 from tests.robustness.simulation.objects.job_audit import check
 from tests.robustness.simulation.objects.ledgers import BAD_CARD, RELEASES, Row

@@ -15,11 +15,11 @@ import pytest
 
 import raftify
 from raftify.errors import ConfigError, MalformedMessage
+from raftify.objects.shapes.comparison import LayoutComparison, compare_field, obstacles
+from raftify.objects.shapes.shape import Field, Shape, fields_of
 from raftify.objects.values.codec import Codec
-from raftify.objects.values.comparison import LayoutComparison, compare_field, obstacles
 from raftify.objects.values.display import describe_field
 from raftify.objects.values.forms.aliases import StoredAs
-from raftify.objects.values.shape import Field, Shape, fields_of
 
 K = TypeVar("K")
 V = TypeVar("V")
