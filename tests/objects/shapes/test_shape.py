@@ -182,7 +182,7 @@ def test_other_changes_are_forbidden(old: Any, new: Any, problem: str) -> None:
         field(default_factory=uuid4),
         field(default_factory=date.today),
         field(default_factory=lambda: datetime.now(UTC)),
-        field(default_factory=lambda *, new=uuid4: new()),
+        field(default_factory=lambda *, new=uuid4: new()),  # type: ignore[misc]  # not inferred
         field(default_factory=lambda: [uuid4() for _ in (1, 2)]),
     ],
     ids=range(6),
