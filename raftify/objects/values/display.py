@@ -36,7 +36,7 @@ from raftify.objects.values.forms.basic import (
 from raftify.objects.values.forms.classes import ABSENT, EXTRA, IGNORABLE, UNSET
 from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
-from raftify.objects.values.plain import objects_in
+from raftify.objects.values.plain import member_of, objects_in
 
 #: Converts a word of a command line to an item of a key, by the kind of its layout.
 _WORDS: Final[dict[str, Callable[[str], object]]] = {
@@ -82,6 +82,7 @@ def complete_record(data: bytes, layouts: list[TypeLayout]) -> Any:
     """Return plain data in which each object has its fields, as the class would read them."""
     plain = unpack(data)
     added_bytes = 0
+    has_enum_values = any(layout.values for layout in layouts)
     for position, fields, _ in objects_in(layouts, plain):
         fields.pop(UNSET, None)
         extra = fields.get(EXTRA)
@@ -94,6 +95,26 @@ def complete_record(data: bytes, layouts: list[TypeLayout]) -> Any:
             added_bytes += len(default)
         if added_bytes > _MAX_DEFAULT_BYTES:
             raise Mismatch("its defaults are too large")
+        if has_enum_values:
+            for name, part in layouts[position].parts.items():
+                if name in fields:
+                    fields[name] = _with_enum_values(layouts, part, fields[name])
+    return plain
+
+
+def _with_enum_values(layouts: list[TypeLayout], position: int, plain: Any) -> Any:
+    """Replace the members in a field of a model with `use_enum_values` by their values.
+
+    Such a field has a member after an assignment or as its default, and otherwise a value. With
+    both "PAID" and "paid" in one column, a query in SQL would miss rows.
+    """
+    layout = layouts[member_of(layouts, position, plain)[0]]
+    wire = wire_of(plain)
+    if wire == Extension.MEMBER and ":enum" in layout.parts:
+        value = layouts[layout.parts[":enum"]].values.get(bytes(plain.data).decode())
+        return plain if value is None else unpack(value)
+    if wire is list and layout.parts.keys() == {"0"}:
+        return [_with_enum_values(layouts, layout.parts["0"], item) for item in plain]
     return plain
 
 

@@ -135,6 +135,7 @@ class TypeLayout(Struct, omit_defaults=True):
         defaults: the encoded constant defaults of a class. Empty bytes mean an optional key of a
             typed dict.
         added: fields of a class that old records lack. Only a stored shape has them.
+        values: the encoded values of an enum by name, in a model with `use_enum_values`.
     """
 
     kind: str
@@ -142,6 +143,7 @@ class TypeLayout(Struct, omit_defaults=True):
     names: list[str] = []
     defaults: dict[str, bytes] = {}
     added: list[str] = []
+    values: dict[str, bytes] = {}
 
 
 class Form:
@@ -412,6 +414,8 @@ class EnumForm(Form):
 
     kind = "enum"
     wires = (Extension.MEMBER,)
+    #: Its field can also hold the value of a member, so its layout has the values.
+    allows_values = False
 
     def __init__(self, enum: type[Enum], members: Mapping[str, Enum], tag: str) -> None:
         self.label, self.types, self.tag = enum.__name__, (enum,), tag
@@ -453,7 +457,11 @@ class EnumForm(Form):
 
     def layout(self, position: Callable[[Form], int]) -> TypeLayout:
         kind = "flag" if issubclass(self._enum, Flag) else "enum"
-        return TypeLayout(kind, names=[name.decode() for name in self._members])
+        layout = TypeLayout(kind, names=[name.decode() for name in self._members])
+        if self.allows_values:
+            for name, member in self._members.items():
+                layout.values[name.decode()] = pack(ANY.write(member.value, 0))
+        return layout
 
 
 def _sums(members: Mapping[str, Enum]) -> set[str]:

@@ -170,6 +170,7 @@ class FormBuilder:
             # With this setting, a pydantic model holds the value of an enum instead of its member.
             allows_values = getattr(self._owner, "model_config", {}).get("use_enum_values")
             if allows_values and isinstance(form, basic.EnumForm):
+                form.allows_values = True
                 for member in option:
                     literals.setdefault(type(member.value), []).append(member.value)
             form = self._with_checks(form, option, notes, place)
