@@ -99,6 +99,8 @@ class MethodJson:
         self._layouts = layouts_of(method.arguments)
         self._hints = method.parameters | {"return": method.returns}
         self._adapters: dict[str, TypeAdapter[Any]] = {}
+        #: The aliases in the adapters, by dataclass and field.
+        self._aliases: dict[tuple[object, str], list[str]] = {}
 
     def parameters(self) -> list[Parameter]:
         """Describe the parameters, in their order. Without pydantic, they show no default."""
@@ -188,13 +190,29 @@ class MethodJson:
         if name not in self._adapters:
             require_extra("pydantic", "pydantic", "for a call with JSON, each member")
             try:
-                self._adapters[name] = _create_adapter(self._hints[name])
+                adapter = _create_adapter(self._hints[name])
             except Exception as error:  # noqa: BLE001 - a class can define its own schema
                 raise ConfigError(
                     f"pydantic does not support the hint of `{name}` in {self._method.label}, so "
                     f"JSON cannot call it: {describe_error(error)}"
                 ) from None
+            self._note_aliases(adapter.core_schema, None)
+            self._adapters[name] = adapter
         return self._adapters[name]
+
+    def _note_aliases(self, schema: Any, owner: object) -> None:
+        """Find the aliases of dataclasses. A plain one can inherit them from an enclosing model."""
+        if type(schema) is list:
+            for part in schema:
+                self._note_aliases(part, owner)
+        elif type(schema) is dict:
+            kind = schema.get("type")
+            alias = schema.get("validation_alias")
+            if kind == "dataclass-field" and type(alias) is str:
+                self._aliases.setdefault((owner, schema["name"]), []).append(alias)
+            self._note_aliases(
+                [*schema.values()], schema.get("cls") if kind == "dataclass" else owner
+            )
 
     def _build(self, name: str, text: str) -> Any:
         from pydantic import ValidationError  # noqa: PLC0415 - optional
@@ -248,7 +266,8 @@ class MethodJson:
             if declared is not None and not declared.init:  # a caller cannot choose it
                 continue
             name = each.stored_name
-            keys = _json_names(form, each.name) if type(sent) is dict else []
+            aliases = self._aliases.get((form.owner, each.name), [])
+            keys = aliases + _json_names(form, each.name) if type(sent) is dict else []
             item = next((sent[key] for key in keys if key in sent), MISSING)
             if isinstance(form, ModelForm):
                 is_omitted = name in listed(plain, UNSET)
