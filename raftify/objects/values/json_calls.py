@@ -21,11 +21,14 @@ Invariants:
 from __future__ import annotations
 
 import json
+import operator
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from functools import reduce
 from hashlib import sha256
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from types import GenericAlias, UnionType
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Union, get_args, get_origin
 
 from msgspec import MsgspecError, Raw, defstruct, structs
 from msgspec.json import decode
@@ -97,7 +100,8 @@ class MethodJson:
         self._method = method
         self._forms = [*forms_in(method.arguments)]
         self._layouts = layouts_of(method.arguments)
-        self._hints = method.parameters | {"return": method.returns}
+        self._hints = {name: _with_list(hint) for name, hint in method.parameters.items()}
+        self._hints["return"] = method.returns
         self._adapters: dict[str, TypeAdapter[Any]] = {}
         #: The aliases in the adapters, by dataclass and field.
         self._aliases: dict[tuple[object, str], list[str]] = {}
@@ -278,6 +282,18 @@ class MethodJson:
                 yield name
             else:
                 yield from self._omitted(layout.parts[name], plain[name], item)
+
+
+def _with_list(hint: Any) -> Any:
+    """Return the hint of a parameter, with `list` instead of `Iterable` or `Collection`.
+
+    pydantic gives an iterator for the first, which a call cannot contain, and lacks the second.
+    """
+    if get_origin(hint) in (Union, UnionType):
+        return reduce(operator.or_, map(_with_list, get_args(hint)))
+    if get_origin(hint) in (Iterable, Collection):
+        return GenericAlias(list, get_args(hint))
+    return hint
 
 
 def _create_adapter(hint: Any) -> TypeAdapter[Any]:
