@@ -25,6 +25,7 @@ import operator
 import re
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from decimal import Decimal
 from functools import reduce
 from hashlib import sha256
 from types import GenericAlias, UnionType
@@ -58,6 +59,7 @@ from raftify.objects.values.forms.classes import (
     Purpose,
     listed,
 )
+from raftify.objects.values.forms.hints import without_none
 from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.methods import Method, describe_error, values_of_exception
 from raftify.objects.values.plain import items_of, member_of
@@ -181,6 +183,8 @@ class MethodJson:
     def show_result(self, value: object) -> str:
         """Return the JSON text of a result. Raise TypeError if pydantic cannot write it."""
         adapter = self._adapter("return")
+        if type(value) is int and without_none(self._method.returns, self._method.label) is Decimal:
+            value = Decimal(value)  # an empty `sum` is 0, but the caller expects a string
         try:
             return _dump(adapter, value)
         except Exception as error:  # noqa: BLE001 - a serializer can raise any
