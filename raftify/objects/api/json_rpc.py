@@ -10,8 +10,8 @@ with a session that it keeps for this caller. The leader fails before its respon
 repeats the request at the next leader, which runs it or has its result. If the follower itself
 fails, the client repeats the call on another member, with the same idempotency key.
 
-A query normally runs on the member that receives it, after a read index. So a query that stops its
-member is not carried to another one.
+Under `serve`, a query normally runs on the member that receives it, after a read index. A `Node`
+passes the query of an administrator to the leader, and refuses the others.
 
 A failed call has a gRPC status, and a `CallError` in the details of that status. The code alone
 cannot say whether the call had an effect, because gRPC uses the same codes for a lost connection.

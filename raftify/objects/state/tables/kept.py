@@ -137,7 +137,7 @@ def _among(members: _Members, allowed: set[_Match]) -> _Members:
 
 
 def _describe_type(layouts: list[TypeLayout], root: int) -> bytes:
-    """Return bytes that are equal for equal types, whatever their positions and their JSON are."""
+    """Return bytes that are equal for equal types, whatever their positions are."""
     positions = [root]
     described = []
     for position in positions:  # the list grows in this loop
@@ -145,7 +145,6 @@ def _describe_type(layouts: list[TypeLayout], root: int) -> bytes:
         parts: dict[str, object] = {}
         for name, part in layout.parts.items():
             inner = layouts[part]
-            # Two uses of `bytes` share a layout only if they have the same encoding in JSON.
             if inner.parts and part not in positions:
                 positions.append(part)
             parts[name] = positions.index(part) if inner.parts else (inner.kind, inner.names)

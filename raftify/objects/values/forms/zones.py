@@ -131,11 +131,6 @@ def _find_zone(key: str) -> ZoneInfo | None:
         return None
 
 
-def zone_named(key: str) -> ZoneInfo | None:
-    """Like `_find_zone`, for a name that a caller has chosen."""
-    return _find_zone(key) if _ZONE_KEY.fullmatch(key) else None
-
-
 def _pydantic_zone() -> Any:
     """Return the class of the offsets that pydantic parses, if the program has imported it."""
     return getattr(sys.modules.get("pydantic_core"), "TzInfo", None)
