@@ -38,6 +38,8 @@ from raftify.objects.values.forms.scalars import Extension
 from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 from raftify.objects.values.plain import member_of, objects_in
 
+#: Replaces the value of a secret, as in pydantic.
+SECRET_MASK: Final = "**********"
 #: Converts a word of a command line to an item of a key, by the kind of its layout.
 _WORDS: Final[dict[str, Callable[[str], object]]] = {
     "bool": json.loads,
@@ -135,7 +137,7 @@ class Display:
             items = (item for item in plain if wire_of(item) != Extension.MAXLEN)
             return [self.show(item, deeper(depth)) for item in items]
         if wire == Extension.SECRET:
-            return "**********"
+            return SECRET_MASK
         if wire in (Extension.MEMBER, Extension.TEXT):
             return bytes(plain.data).decode()
         return self.scalar(ANY.read(plain, 0), depth)

@@ -38,7 +38,7 @@ from msgspec.msgpack import Ext
 from raftify.errors import ConfigError, RaftifyError
 from raftify.errors.arguments import annotated_names, require_extra
 from raftify.objects.values.codec import Codec, unpack, write_bytes
-from raftify.objects.values.display import describe_type, show_value
+from raftify.objects.values.display import SECRET_MASK, describe_type, show_value
 from raftify.objects.values.forms.basic import (
     MAX_DEPTH,
     EnumForm,
@@ -177,7 +177,12 @@ class MethodJson:
         for each in method.arguments.attributes:
             if argument := arguments.get(each.name):
                 position = self._layouts[0].parts[each.stored_name]
-                omitted.update(self._omitted(position, plain[each.stored_name], argument.sent))
+                try:
+                    omitted.update(self._omitted(position, plain[each.stored_name], argument.sent))
+                except Mismatch as error:
+                    raise ConfigError(
+                        method.describe_invalid(error.inside(f".{each.name}"))
+                    ) from None
         return method.encode_incomplete(plain, omitted)
 
     def show_result(self, value: object) -> str:
@@ -240,8 +245,18 @@ class MethodJson:
         return ConfigError(self._method.describe_invalid(mismatch))
 
     def _omitted(self, position: int, plain: Any, sent: Any) -> Iterator[str]:
-        """Yield the stored names of the fields of the objects in `plain` that `sent` lacks."""
+        """Yield the stored names of the fields of the objects in `plain` that `sent` lacks.
+
+        Raises:
+            Mismatch: `sent` has the mask of a secret. A caller that returns a record as it was
+                shown would otherwise destroy the stored secret.
+        """
         position, plain = member_of(self._layouts, position, plain)
+        if sent == SECRET_MASK and wire_of(plain) == Extension.SECRET:
+            raise Mismatch(
+                "a secret has its mask instead of its value. Send the secret, or call a command "
+                "that changes only the other fields"
+            )
         form = self._forms[position]
         layout = self._layouts[position]
         if isinstance(form, FieldsForm):

@@ -47,6 +47,11 @@ def describe_wrong_type(label: str, value: object, expected: Collection[type] = 
                 f"{problem}. Pass the fields to `{kind.__name__}(...)`. Or, to keep all fields of "
                 f"the subclass, write `{kind.__name__} | {found}` in the hint"
             )
+        if hasattr(kind, "model_dump") and type(value) is dict:
+            return (
+                f"{problem}. Write `{kind.__name__}.model_validate(value)`. `model_copy` and an "
+                "assignment do not convert a dict"
+            )
         if code := _conversion(value, kind):
             has_factory = isinstance(value, defaultdict)
             other = " and use `setdefault`" if has_factory else ", or change the hint"
