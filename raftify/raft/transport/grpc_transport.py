@@ -38,7 +38,7 @@ import random
 import re
 import socket
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Final
 
@@ -141,7 +141,7 @@ class GrpcTransport(Transport):
         warn_of_missing_names(self._logger)
         self._service = service
         for listener in self._listeners:
-            await listener.start(service, self._limits, self._on_contact)
+            await listener.start(service, self._limits, self._streams)
         if self._expiry is not None:
             self._expiry.start()
         self._snapshots = SnapshotSender(
@@ -172,11 +172,6 @@ class GrpcTransport(Transport):
                     logger=self._logger,
                 )
         snapshots.update_addresses(wanted)
-
-    def _on_contact(self, node_id: int) -> None:
-        stream = self._streams.get(node_id)
-        if stream is not None:
-            stream.on_contact()
 
     def send(self, messages: Sequence[Message]) -> None:
         streams = self._streams
@@ -264,13 +259,13 @@ class _Listener:
         self.port = 0
 
     async def start(
-        self, service: PeerService, limits: CallLimits, on_contact: Callable[[int], None]
+        self, service: PeerService, limits: CallLimits, streams: Mapping[int, PeerStream]
     ) -> None:
         addresses = await self._wait_for_own_address()
         # Check the resolved addresses, because even `localhost` can refer to a public address.
         check_protected(self._config, addresses)
         self.servicer = RaftServicer(
-            service, limits, self._logger, on_contact, is_peer_port=self._is_peer_port
+            service, limits, self._logger, streams, is_peer_port=self._is_peer_port
         )
         interceptor = DecodeErrorInterceptor(self.servicer.admission)
         server = create_server(self._config, [interceptor], is_peer_port=self._is_peer_port)

@@ -103,9 +103,9 @@ def message_size(message: Message) -> int:
     return size
 
 
-def pack_batch(messages: Sequence[Message]) -> bytes:
+def pack_batch(messages: Sequence[Message], receipt: int = 0) -> bytes:
     """Encode the messages as a MessageBatch with a checksum at its end."""
-    batch = pb.MessageBatch()
+    batch = pb.MessageBatch(receipt=receipt)
     for message in messages:
         codec.add_message(batch, message)
     body = batch.SerializeToString()
@@ -113,8 +113,8 @@ def pack_batch(messages: Sequence[Message]) -> bytes:
     return b"".join((body, _CRC_TAG, zlib.crc32(body).to_bytes(_CRC_BYTES, "little")))
 
 
-def unpack_batch(packed: bytes, *, max_entries: int = MAX_ENTRIES) -> list[Message]:
-    """Decode a batch.
+def unpack_batch(packed: bytes, *, max_entries: int = MAX_ENTRIES) -> tuple[list[Message], int]:
+    """Return the messages and the receipt of a batch.
 
     Raises:
         MalformedMessage: the checksum is wrong or missing, a message is invalid, or there are more
@@ -140,14 +140,15 @@ def unpack_batch(packed: bytes, *, max_entries: int = MAX_ENTRIES) -> list[Messa
             max_count=max_entries,
             max_other_fields=_MAX_FIELDS,
         )
-    messages = codec.parse(pb.MessageBatch, packed).messages
+    batch = codec.parse(pb.MessageBatch, packed)
+    messages = batch.messages[:]
     entries = sum([len(wire.entries) for wire in messages])
     if entries > max_entries or entries * _MIN_ENTRY_BYTES > len(packed):
         raise MalformedMessage(
             f"message batch with {entries} entries in {len(packed)} bytes; the limits are "
             f"{max_entries} entries, and at least {_MIN_ENTRY_BYTES} bytes per entry"
         )
-    return [codec.message_from_wire(wire) for wire in messages]
+    return [codec.message_from_wire(wire) for wire in messages], batch.receipt
 
 
 # -- fragments of large batches ---------------------------------------------------------------

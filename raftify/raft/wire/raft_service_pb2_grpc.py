@@ -14,10 +14,10 @@ class RaftServiceStub(object):
         Args:
             channel: A grpc.Channel.
         """
-        self.Messages = channel.stream_stream(
+        self.Messages = channel.stream_unary(
                 '/raftify.RaftService/Messages',
                 request_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessageBatch.SerializeToString,
-                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessagesRead.FromString,
+                response_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
                 )
         self.InstallSnapshot = channel.stream_unary(
                 '/raftify.RaftService/InstallSnapshot',
@@ -338,10 +338,10 @@ class RaftServiceServicer(object):
 
 def add_RaftServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
-            'Messages': grpc.stream_stream_rpc_method_handler(
+            'Messages': grpc.stream_unary_rpc_method_handler(
                     servicer.Messages,
                     request_deserializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessageBatch.FromString,
-                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessagesRead.SerializeToString,
+                    response_serializer=raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.SerializeToString,
             ),
             'InstallSnapshot': grpc.stream_unary_rpc_method_handler(
                     servicer.InstallSnapshot,
@@ -494,9 +494,9 @@ class RaftService(object):
             wait_for_ready=None,
             timeout=None,
             metadata=None):
-        return grpc.experimental.stream_stream(request_iterator, target, '/raftify.RaftService/Messages',
+        return grpc.experimental.stream_unary(request_iterator, target, '/raftify.RaftService/Messages',
             raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessageBatch.SerializeToString,
-            raftify_dot_raft_dot_wire_dot_raft__service__pb2.MessagesRead.FromString,
+            raftify_dot_raft_dot_wire_dot_raft__service__pb2.Empty.FromString,
             options, channel_credentials,
             insecure, call_credentials, compression, wait_for_ready, timeout, metadata)
 

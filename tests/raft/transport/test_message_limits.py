@@ -173,7 +173,7 @@ class TestNonMembers:
         inside, lock = 0, threading.Lock()
         second = threading.Event()
 
-        def unpack(packed: bytes, *, max_entries: int) -> list[Message]:
+        def unpack(packed: bytes, *, max_entries: int) -> tuple[list[Message], int]:
             nonlocal inside
             with lock:
                 inside += 1

@@ -122,7 +122,7 @@ class TestRoundTrips:
     @given(st.lists(messages, max_size=5))
     def test_batches(self, batch: list[Message]) -> None:
         packed = framing.pack_batch(batch)
-        assert framing.unpack_batch(packed) == batch
+        assert framing.unpack_batch(packed) == (batch, 0)
         separately_encoded = pb.MessageBatch(messages=[codec.message_to_wire(m) for m in batch])
         assert pb.MessageBatch.FromString(packed).messages == separately_encoded.messages
 
@@ -143,7 +143,7 @@ class TestRoundTrips:
     @pytest.mark.parametrize("size", [0, 1, 127, 128, 16_383, 16_384, 3 << 20])
     def test_batches_with_length_prefixes_of_all_sizes(self, size: int) -> None:
         batch = [Message(context=bytes(size)), Message(msg_type=MessageType.APPEND, index=1)]
-        assert framing.unpack_batch(framing.pack_batch(batch)) == batch
+        assert framing.unpack_batch(framing.pack_batch(batch)) == (batch, 0)
 
 
 class TestRawAndTypedMessages:

@@ -53,7 +53,7 @@ def flip(data: bytes, bit: int) -> bytes:
 class TestBatches:
     @pytest.mark.parametrize("batch", [[], BATCH[:1], BATCH])
     def test_round_trip(self, batch: list[Message]) -> None:
-        assert unpack_batch(pack_batch(batch)) == batch
+        assert unpack_batch(pack_batch(batch)) == (batch, 0)
 
     def test_the_checksum_is_a_protobuf_field(self) -> None:
         """Other programs can decode a batch with the generated code, and verify its checksum."""

@@ -55,7 +55,7 @@ def test_many_empty_entries_are_rejected() -> None:
 def test_the_number_of_entries_is_limited() -> None:
     entries = [Entry(term=1, index=i + 1) for i in range(11)]
     packed = pack_batch([Message(MessageType.APPEND, to=1, from_=2, term=1, entries=entries)])
-    assert len(unpack_batch(packed, max_entries=11)[0].entries) == 11
+    assert len(unpack_batch(packed, max_entries=11)[0][0].entries) == 11
     with pytest.raises(MalformedMessage, match="limits are 10 entries"):
         unpack_batch(packed, max_entries=10)
 
@@ -63,7 +63,7 @@ def test_the_number_of_entries_is_limited() -> None:
 def test_many_small_entries_are_accepted() -> None:
     entries = [Entry(term=1, index=1)] * 5_000
     packed = pack_batch([Message(MessageType.APPEND, to=1, from_=2, term=1, entries=entries)])
-    assert len(unpack_batch(packed)[0].entries) == 5_000
+    assert len(unpack_batch(packed)[0][0].entries) == 5_000
 
 
 @pytest.mark.release
@@ -88,6 +88,6 @@ def test_a_large_batch_of_small_entries_is_accepted_up_to_the_limit(
     entries = [Entry(term=1, index=1)] * 4000
     packed = pack_batch([Message(MessageType.APPEND, to=1, from_=2, term=1, entries=entries)])
     assert len(packed) > 20_000
-    assert len(unpack_batch(packed, max_entries=4000)[0].entries) == 4000
+    assert len(unpack_batch(packed, max_entries=4000)[0][0].entries) == 4000
     with pytest.raises(MalformedMessage, match="too many fields"):
         unpack_batch(packed, max_entries=3999)

@@ -43,8 +43,8 @@ def _batch(data: bytes) -> None:
         framing.check_nested_sizes(
             data, "", outer_field=1, inner_field=7, min_bytes=1, max_count=9, max_other_fields=9
         )
-    messages = framing.unpack_batch(packed)
-    assert framing.unpack_batch(framing.pack_batch(messages)) == messages
+    messages, receipt = framing.unpack_batch(packed)
+    assert framing.unpack_batch(framing.pack_batch(messages, receipt)) == (messages, receipt)
 
 
 def _first_chunk(data: bytes) -> None:

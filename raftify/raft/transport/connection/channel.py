@@ -265,7 +265,7 @@ class RaftStub(Protocol):
     `Messages` takes batches that were encoded by `framing.pack_batch`.
     """
 
-    Messages: StreamStreamMultiCallable[bytes, pb.MessagesRead | None]
+    Messages: StreamUnaryMultiCallable[bytes, pb.Empty | None]
     InstallSnapshot: StreamUnaryMultiCallable[pb.SnapshotChunk, pb.SnapshotReceipt | None]
     ProposeStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
     QueryStream: StreamStreamMultiCallable[pb.ProposeBatch, pb.ProposeResults | None]
@@ -274,8 +274,8 @@ class RaftStub(Protocol):
 def stub_of(channel: Channel) -> RaftStub:
     """Return the generated stub for `channel`, with types."""
     stub: RaftStub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]  # generated
-    stub.Messages = channel.stream_stream(
-        _MESSAGES_METHOD, response_deserializer=pb.MessagesRead.FromString
+    stub.Messages = channel.stream_unary(
+        _MESSAGES_METHOD, response_deserializer=pb.Empty.FromString
     )
     return stub
 

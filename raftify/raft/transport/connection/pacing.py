@@ -60,8 +60,14 @@ class Receipts:
 
     def on_batch(self) -> None:
         """Count a batch that was read."""
-        self._read += 1
-        if self._read - self._reported == _RECEIPT_BATCHES:
+        self.on_read(self._read + 1)
+
+    def on_read(self, batches: int) -> None:
+        """Set the number of read batches. It falls if the sender has opened a new stream."""
+        if batches < self._read:
+            self._reported = 0
+        self._read = batches
+        if self._timer is None and batches - self._reported >= _RECEIPT_BATCHES:
             self._timer = asyncio.get_running_loop().call_later(_RECEIPT_DELAY, self._on_due)
 
     def take(self) -> int:
@@ -125,6 +131,13 @@ class Pacer:
             self._timer = None
             self.is_paused = False
             self._wake()
+
+    def reset(self) -> None:
+        """Forget the batches of a stream that has ended, to use this object for the next one."""
+        self.resume()
+        self._sent = 0
+        self._times.clear()
+        self._last_lateness = 0.0
 
     def _lateness(self) -> float:
         """Return the seconds by which the next receipt is late, or 0."""

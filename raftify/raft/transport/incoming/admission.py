@@ -149,8 +149,9 @@ class DecodeErrorInterceptor(grpc.aio.ServerInterceptor):
         if handler.stream_stream is not None:
             return grpc.stream_stream_rpc_method_handler(with_workarounds(handler.stream_stream))
         if handler.stream_unary is not None:
+            read = None if name == MESSAGES else parse
             return grpc.stream_unary_rpc_method_handler(
-                with_workarounds(handler.stream_unary), parse, handler.response_serializer
+                with_workarounds(handler.stream_unary), read, handler.response_serializer
             )
         serve = cast("Callable[[_Q, RpcContext], Awaitable[_A]]", handler.unary_unary)
         encode = cast("Callable[[_A], bytes]", handler.response_serializer)

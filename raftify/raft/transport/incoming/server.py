@@ -39,7 +39,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, Final
@@ -52,7 +52,6 @@ from raftify.concurrency.threads import run_in_pool
 from raftify.core.types import Message
 from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
 from raftify.raft.transport.connection.channel import max_reassembled_bytes
-from raftify.raft.transport.connection.pacing import Receipts
 from raftify.raft.transport.connection.rpc_errors import RpcContext, call_status
 from raftify.raft.transport.connection.trust import identify
 from raftify.raft.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
@@ -70,6 +69,7 @@ from raftify.raft.transport.interface import (
     PeerService,
     VerifiedCaller,
 )
+from raftify.raft.transport.outgoing.peer_stream import PeerStream
 from raftify.raft.transport.protocol.authorization import (
     authorize,
     certified_handshake,
@@ -100,7 +100,7 @@ _INTERNAL_ERROR: Final = "internal error; see the log of this node"
 class RaftServicer(RaftServiceServicer):
     """Serves a node's `PeerService`. It must be used with `DecodeErrorInterceptor`.
 
-    `on_contact(node_id)` is called when this node has accepted a peer's stream of messages.
+    `streams` has this node's streams to its peers. They carry the receipts for the peers' batches.
     With `is_peer_port`, it serves no clients.
     """
 
@@ -109,7 +109,7 @@ class RaftServicer(RaftServiceServicer):
         service: PeerService,
         limits: CallLimits,
         logger: logging.Logger,
-        on_contact: Callable[[int], None],
+        streams: Mapping[int, PeerStream],
         *,
         is_peer_port: bool = False,
     ) -> None:
@@ -118,7 +118,7 @@ class RaftServicer(RaftServiceServicer):
         self._limits = limits
         self._config = config = limits.config
         self._logger = logger
-        self._on_contact = on_contact
+        self._streams = streams
         for rpc in RPCS.values():
             setattr(self, rpc.name, partial(self._serve_unary, rpc))
         self._snapshots = SnapshotReceiver(service, config, logger)
@@ -250,46 +250,37 @@ class RaftServicer(RaftServiceServicer):
 
     # -- peers ------------------------------------------------------------------------------
 
-    async def Messages(self, _requests: object, context: RpcContext) -> None:
-        is_due = asyncio.Event()
-        receipts = Receipts(is_due.set)
-
-        async def send_receipts() -> None:
-            while await is_due.wait():
-                is_due.clear()
-                await context.write(pb.MessagesRead(receipt=receipts.take()).SerializeToString())
-
-        async def receive() -> None:
+    async def Messages(self, _requests: object, context: RpcContext) -> pb.Empty:
+        async def receive() -> pb.Empty:
             with self._accept_peer(context, MESSAGES) as handshake:
-                self._on_contact(handshake.from_id)
+                if stream := self._streams.get(handshake.from_id):
+                    stream.on_contact()
                 await self.send_accepted(context)
-                # A write takes as long as a read, so the reads must not wait for it.
-                sending = asyncio.create_task(send_receipts(), name="raftify-receipts")
-                try:
-                    await self._read_batches(context, handshake, receipts)
-                finally:
-                    await settle(sending)
+                await self._read_batches(context, handshake)
+            return pb.Empty()
 
-        await self._run_call("Messages", context, self._peer_calls, receive)
+        return await self._run_call("Messages", context, self._peer_calls, receive)
 
-    async def _read_batches(
-        self, context: RpcContext, handshake: Handshake, receipts: Receipts
-    ) -> None:
+    async def _read_batches(self, context: RpcContext, handshake: Handshake) -> None:
         """Pass the messages of a peer to the node, until the peer closes its stream."""
         pieces = Reassembler(max_reassembled_bytes(self._config))
+        batches = 0
         while isinstance(packed := await context.read(), bytes):
             batch = pieces.add(packed, allowed=self._is_member(handshake))
             if batch is None:  # more pieces of this batch follow
                 continue
-            receipts.on_batch()
             if len(batch) <= _MAX_INLINE_BYTES_NON_MEMBER:
-                messages = unpack_batch(batch, max_entries=self._max_entries)
+                messages, receipt = unpack_batch(batch, max_entries=self._max_entries)
             else:
-                messages = await self._unpack_large(batch, handshake)
+                messages, receipt = await self._unpack_large(batch, handshake)
             check_messages(messages, handshake, to_id=self._own_id())
             # The peer may have been removed since the last batch.
             self._service.check_handshake(handshake)
-            await self._service.receive(messages)
+            batches += bool(messages)
+            if stream := self._streams.get(handshake.from_id):
+                stream.on_read(batches, receipt)
+            if messages:
+                await self._service.receive(messages)
 
     async def InstallSnapshot(self, _requests: object, context: RpcContext) -> pb.SnapshotReceipt:
         async def receive() -> pb.SnapshotReceipt:
@@ -299,7 +290,7 @@ class RaftServicer(RaftServiceServicer):
 
         return await self._run_call("InstallSnapshot", context, self._peer_calls, receive)
 
-    async def _unpack_large(self, packed: bytes, handshake: Handshake) -> list[Message]:
+    async def _unpack_large(self, packed: bytes, handshake: Handshake) -> tuple[list[Message], int]:
         """Decode a batch above the limit for non-members, on a thread if its size requires that."""
         unpack = partial(unpack_batch, packed, max_entries=self._max_entries)
         if not self._is_member(handshake):

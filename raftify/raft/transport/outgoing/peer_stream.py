@@ -5,7 +5,7 @@ this node. So `send` only puts a message into a bounded `SendQueue`. One task fo
 connects, sends the handshake, and then writes the waiting messages in batches. A batch that exceeds
 the size of a gRPC message is written in pieces. Snapshots do not use this stream; see
 `snapshot_sender.py`. While the peer reads slowly, the task pauses between two batches
-(`connection/pacing.py`).
+(`connection/pacing.py`). Each batch has the receipt for the peer's stream to this node.
 
 Raft repeats what gets lost. So `send` drops a message if the queue is full, or if the message alone
 is too large. The stream then reports the peer as unreachable, at most four times a second. A leader
@@ -41,7 +41,6 @@ from typing import Final
 import grpc
 
 from raftify.concurrency.tasks import settle
-from raftify.concurrency.workarounds.cancellation import end_stream
 from raftify.core.types import Message
 from raftify.errors import (
     CertificateRejected,
@@ -56,7 +55,7 @@ from raftify.raft.transport.connection.channel import (
     max_payload_bytes,
     max_reassembled_bytes,
 )
-from raftify.raft.transport.connection.pacing import Pacer
+from raftify.raft.transport.connection.pacing import Pacer, Receipts
 from raftify.raft.transport.connection.rpc_errors import (
     StreamEnded,
     describe,
@@ -157,7 +156,7 @@ _NO_DELAY: Final = (0.0, 0.0)
 #: response of a running peer.
 UNREACHABLE_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
 
-_Call = grpc.aio.StreamStreamCall[bytes, pb.MessagesRead | None]
+_Call = grpc.aio.StreamUnaryCall[bytes, pb.Empty | None]
 
 
 class PeerStream:
@@ -198,6 +197,9 @@ class PeerStream:
         self._logger = logger
         self._loop = asyncio.get_running_loop()
         self._queue = SendQueue(config.max_send_queue_bytes)
+        # A pause also holds heartbeats. It must cause no election if only the receipts are late.
+        self._pacer = Pacer(self._queue.filled.set, max_pause=config.election_timeout / 2)
+        self._receipts = Receipts(self._queue.filled.set)
         #: The size of the largest gRPC message that both ends accept. The peer sends its limit.
         self._max_bytes = config.max_grpc_message_bytes
         self._closing = False
@@ -230,6 +232,11 @@ class PeerStream:
     def on_contact(self) -> None:
         """Shorten the pause before the next attempt: the peer has just connected to this node."""
         self._contacted.set()
+
+    def on_read(self, batches: int, receipt: int) -> None:
+        """Record that this node has read `batches` from the peer, and the peer `receipt`."""
+        self._receipts.on_read(batches)
+        self._pacer.on_receipt(receipt)
 
     async def close(self, *, grace: float) -> None:
         """Send the queued messages for at most `grace` seconds, then stop.
@@ -296,15 +303,10 @@ class PeerStream:
         # a reference cycle that keeps the connection open.
         ending = self._loop.create_task(final_status(call), name=f"raftify-end-{self._peer_id}")
         ending.add_done_callback(lambda _: self._queue.filled.set())
-        # A pause also holds heartbeats. It must cause no election if only the receipts are late.
-        pacer = Pacer(self._queue.filled.set, max_pause=self._config.election_timeout / 2)
-        reading = self._loop.create_task(
-            _read_receipts(call, pacer), name=f"raftify-receipts-{self._peer_id}"
-        )
         try:
             if await self._accepted(call):
                 self._on_connected()
-                await self._send_batches(call, pacer)
+                await self._send_batches(call)
                 if (self._closing or self._needs_new_handshake()) and not call.done():
                     # End the stream in order, so that the peer receives all written batches.
                     await finish_writing(call)
@@ -318,9 +320,8 @@ class PeerStream:
             call.cancel()
             error = await ending
         finally:
-            pacer.resume()
-            ending.cancel()  # now, because another cancellation can skip `settle`
-            await end_stream(call, reading)
+            self._pacer.reset()
+            call.cancel()
             await settle(ending)
         return self._on_end(error)
 
@@ -333,35 +334,34 @@ class PeerStream:
         self._max_bytes = negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
         return True
 
-    async def _send_batches(self, call: _Call, pacer: Pacer) -> None:
+    async def _send_batches(self, call: _Call) -> None:
         """Write batches until the call ends, the handshake is outdated, or `close` is complete."""
-        queue = self._queue
+        queue, pacer, receipts = self._queue, self._pacer, self._receipts
         message_bytes = max_payload_bytes(self._max_bytes)
         # The peer hears nothing until a batch is complete. So a slow link needs smaller ones.
         wanted = max(2 * self._config.raft_config.max_size_per_msg, _MIN_BATCH_BYTES)
         batch_bytes = min(wanted, _BATCH_BYTES, message_bytes)
         while True:
-            if (pacer.is_paused or not queue) and not self._closing and not call.done():
-                # The event can be set although no message waits: the end of an earlier call sets
-                # it, too.
+            # A due receipt needs a write anyway, so it also takes the messages of a pause along.
+            while not (receipts.is_due or self._closing or call.done()):
+                if queue and not pacer.is_paused:
+                    break
                 queue.filled.clear()
                 await queue.filled.wait()
             if call.done() or self._needs_new_handshake() or (self._closing and not queue):
                 return
-            if pacer.is_paused and not self._closing:
-                continue
             if batch := queue.take(batch_bytes):
                 pacer.on_batch(is_full=bool(queue))
-                # The latency of one message at a time is measured, from `send` to the end of its
-                # write. If that message was lost when the queue was cleared, no batch contains it.
-                # So the batch that empties the queue also ends the measurement.
-                start = None
-                if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
-                    start, self._timed = timed[1], None
-                for part in split(pack_batch(batch), message_bytes):
-                    await write(call, part)
-                if start is not None:
-                    self._latencies.send.observe_since(start)
+            # The latency of one message at a time is measured, from `send` to the end of its
+            # write. If that message was lost when the queue was cleared, no batch contains it.
+            # So the batch that empties the queue also ends the measurement.
+            start = None
+            if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
+                start, self._timed = timed[1], None
+            for part in split(pack_batch(batch, receipts.take()), message_bytes):
+                await write(call, part)
+            if start is not None:
+                self._latencies.send.observe_since(start)
 
     def _needs_new_handshake(self) -> bool:
         """Return True if the stream must be opened again, so that both ends repeat their checks.
@@ -446,14 +446,6 @@ class PeerStream:
     def _carry_out(self, reaction: Reaction) -> Pause:
         carry_out(reaction, self._queue, self._service, self._peer_id)
         return reaction.pause
-
-
-async def _read_receipts(call: _Call, pacer: Pacer) -> None:
-    """Pass the receipts of the peer to `pacer`, until the stream ends."""
-    with suppress(grpc.aio.AioRpcError):  # `final_status` returns the same error
-        async for response in call:
-            if response is not None:  # None: gRPC could not decode the message
-                pacer.on_receipt(response.receipt)
 
 
 def carry_out(reaction: Reaction, queue: SendQueue, service: PeerService, peer_id: int) -> None:

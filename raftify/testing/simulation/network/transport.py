@@ -381,7 +381,7 @@ class _Connection:
             return
         transport = self.port.service
         try:
-            messages = unpack_batch(data)
+            messages, _ = unpack_batch(data)
             check_messages(messages, self.handshake, to_id=transport.service.handshake().from_id)
             # Checked for each batch: the sender may have been removed from the cluster.
             transport.service.check_handshake(self.handshake)

@@ -108,6 +108,20 @@ async def test_a_pause_ends_at_its_limit_without_a_receipt() -> None:
     assert pauses
 
 
+@virtual_time
+async def test_the_counts_begin_again_with_a_new_stream() -> None:
+    pacer, receipts = Pacer(lambda: None), Receipts(lambda: None)
+    for length in (10, 4):
+        for number in range(1, length + 1):
+            await asyncio.sleep(1)
+            pacer.on_batch(is_full=False)
+            receipts.on_read(number)
+        assert (pacer.is_paused, receipts.is_due) == (True, True)
+        pacer.on_receipt(receipts.take())
+        assert not pacer.is_paused
+        pacer.reset()
+
+
 async def numbers() -> AsyncIterator[int]:
     """Yield `ITEMS` numbers so slowly that a sender without pauses writes each one alone."""
     for number in range(ITEMS):
@@ -129,6 +143,7 @@ async def test_a_slow_peer_gets_large_batches(
 
     monkeypatch.setattr(two.node, "receive", receive_slowly)
     one.knows(two)
+    two.knows(one)
     async for number in numbers():
         one.transport.send([message(2, 1, number)])
     await two.node.until(lambda: len(two.node.received) == ITEMS)
