@@ -136,8 +136,7 @@ def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
     if not _has_headers(term, index, len(entries)):
         return [encode_entry(entry) for entry in entries]
     result: list[bytes] = []
-    for header in _headers(term, index, len(entries)):
-        entry = entries[len(result)]
+    for entry, header in zip(entries, _headers(term, index, len(entries)), strict=True):
         data = entry.data
         is_proposal = bool(data) and not entry.entry_type and not entry.context
         if is_proposal and entry.encoded is None and entry.term == term and entry.index == index:
@@ -161,8 +160,7 @@ def decode_entries(encoded: list[bytes]) -> list[Entry]:
     if not _has_headers(term, index, len(encoded)):
         return [decode_entry(item) for item in encoded]
     entries: list[Entry] = []
-    for header in _headers(term, index, len(encoded)):
-        item = encoded[len(entries)]
+    for item, header in zip(encoded, _headers(term, index, len(encoded)), strict=True):
         # The length of the data follows the header, as a varint of one or two bytes. Compute the
         # varint that this item must have. With 16 KiB of data or more, it does not match.
         start = len(header) + 1

@@ -27,6 +27,7 @@ Invariants:
 from __future__ import annotations
 
 import zlib
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
@@ -89,12 +90,11 @@ def message_size(message: Message) -> int:
     the receiver, and the sender would drop it on every attempt.
     """
     size = _FIXED_BYTES + len(message.context)
-    for encoded in codec.encode_entries(message.entries):
-        length = len(encoded)
-        if length < _SHORT:
-            size += length + _SHORT_OVERHEAD
-        else:
-            size += length + (_MEDIUM_OVERHEAD if length < _MEDIUM else _LONG_OVERHEAD)
+    if message.entries:
+        lengths = sorted(map(len, codec.encode_entries(message.entries)))
+        short, not_long = bisect_left(lengths, _SHORT), bisect_left(lengths, _MEDIUM)
+        size += sum(lengths) + short * _SHORT_OVERHEAD + (not_long - short) * _MEDIUM_OVERHEAD
+        size += (len(lengths) - not_long) * _LONG_OVERHEAD
     if message.snapshot is not None:
         size += len(message.snapshot.data) + _FIXED_BYTES
         conf = message.snapshot.metadata.conf_state
