@@ -57,9 +57,9 @@ async def test_a_batch_has_up_to_two_mebibytes(
     """A large batch takes a round trip, so its size limits the rate to a distant member."""
     counts = list[int]()
 
-    def pack(batch: Sequence[Message]) -> bytes:
+    def pack(batch: Sequence[Message], receipt: int) -> bytes:
         counts.append(len(batch))
-        return pack_batch(batch)
+        return pack_batch(batch, receipt)
 
     monkeypatch.setattr(peer_stream, "pack_batch", pack)
     one, two = await machines.start(1), await machines.start(2)
@@ -251,8 +251,8 @@ async def test_a_corrupted_batch_is_dropped(
     monkeypatch.setattr(reconnect_policy, "_RETRY_REJECTED", (3 * PATIENCE, 3 * PATIENCE))
     packed: list[bytes] = []
 
-    def pack_and_damage(batch: Sequence[Message]) -> bytes:
-        data = pack_batch(batch)
+    def pack_and_damage(batch: Sequence[Message], receipt: int) -> bytes:
+        data = pack_batch(batch, receipt)
         packed.append(data)
         return data if len(packed) != 2 else data.replace(b"\x30\x09", b"\x30\x08")
 
