@@ -315,7 +315,7 @@ class Matches(Generic[IndexKey, K, V]):
     ) -> Iterator[tuple[bytes, bytes]]:
         table = self._index._table
         table._check_open()
-        table._follow()
+        table._follow(self._index._entries.index)
         found = self._index._entries.scan(low, high, reverse=reverse)
         if self._omitted:
             return (entry for entry in found if not entry[0].startswith(self._omitted))

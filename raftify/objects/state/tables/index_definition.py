@@ -130,6 +130,7 @@ class IndexDefinition:
         identity: says which entries the index has, except for the layout of `keys`.
         key_paths: the stored paths of the fields in the key, such as "users.home.city".
         condition: the stored path of the field in `where`, and its encoded value. Or None.
+        paths: the names of the attributes that lead to each of the `Parts`.
         parts_of: returns the `Parts` of a record.
 
     Raises:
@@ -163,7 +164,8 @@ class IndexDefinition:
                 self.identity += f"/{self._wanted.value!r}"  # the records have this value
         if self.is_unique:
             self.identity += UNIQUE_SUFFIX
-        self.parts_of = _getter([column.names for column in columns])
+        self.paths = [column.names for column in columns]
+        self.parts_of = _getter(self.paths)
         if any(column.members for column in columns):
             self.parts_of = partial(_with_members, columns, self.parts_of)
 

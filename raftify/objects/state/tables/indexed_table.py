@@ -10,7 +10,7 @@ of its records (`index_definition.py`) with those for which it has made entries.
 
 A comparison of all used records would make a loop that inserts and looks up in turn quadratic. So
 it covers only the records that the table has returned or assigned since the last one, and those to
-which the user's code still refers. The last comparison of a command covers all used records.
+which the user's code still refers (`held.py`). The last comparison covers all used records.
 
 `unique` is checked at the end of the transaction, so two records can swap their keys.
 
@@ -35,6 +35,7 @@ from raftify.errors import NotUnique, Upgrading
 from raftify.objects.shapes.shape import Field
 from raftify.objects.state.context import MAX_TOUCHED_RECORDS, Scope
 from raftify.objects.state.jobs.effects import mistake
+from raftify.objects.state.tables.held import HeldRecords
 from raftify.objects.state.tables.index_catalog import stored_prefix
 from raftify.objects.state.tables.index_definition import IndexDefinition, Parts
 from raftify.objects.state.tables.index_entries import Entries, IndexEntry
@@ -79,7 +80,7 @@ class IndexedTable(Table[K, V]):
         #: The records that were returned, assigned or deleted since their comparison.
         self._touched: set[bytes] = set()
         #: The mutable records to which the user's code may still refer.
-        self._held: set[bytes] = set()
+        self._held = HeldRecords(self._indexes)
         #: The size of `_held` at which `_release` runs next.
         self._max_held = _FEW_RECORDS
         #: The keys that were added to unique indexes, and that are not checked yet.
@@ -138,7 +139,7 @@ class IndexedTable(Table[K, V]):
         self._is_cleared = True
         self._parts = {}
         self._touched = set()
-        self._held = set()
+        self._held = HeldRecords(self._indexes)
         for index in self._indexes:
             self._entries_of(index).restart(is_cleared=True)
 
@@ -165,12 +166,12 @@ class IndexedTable(Table[K, V]):
         )
         raise scope.failure
 
-    def _follow(self) -> None:
-        """Make the entries equal to the records that the code can have changed."""
-        if self._touched or self._held:
-            self._touched |= self._held
+    def _follow(self, index: IndexDefinition) -> None:
+        """Make the entries of `index` equal to the records that the code can have changed."""
+        if self._touched or self._held.records:
+            self._touched.update(self._held.changed(index))
             self._follow_touched()
-            if len(self._held) > self._max_held:
+            if len(self._held.records) > self._max_held:
                 self._release()
 
     def _follow_touched(self) -> None:
@@ -179,24 +180,28 @@ class IndexedTable(Table[K, V]):
         for packed in sorted(self._touched):
             self._follow_record(packed)
             if is_mutable and self._values.get(packed, _DELETED) is not _DELETED:
-                self._held.add(packed)
+                self._held.put(packed, self._values[packed])
             else:
                 self._held.discard(packed)
         self._touched.clear()
 
     def _release(self) -> None:
-        """Stop comparing the records that the code can reach only through this table."""
+        """Update all indexes. Then stop comparing the records that only this table refers to."""
+        for index in self._indexes:
+            self._touched.update(self._held.changed(index))
+        self._follow_touched()
         values = self._values
-        for packed in [*self._held]:
-            # `is_held` counts the references, so `holder` must replace that of `values`.
+        for packed in [*self._held.records]:
+            # `is_held` counts the references, so `holder` must replace those of this table.
             holder = (values[packed],)
             values[packed] = None
+            self._held.discard(packed)
             try:
-                if not self._field.codec.parts.is_held(holder):
-                    self._held.remove(packed)
+                if self._field.codec.parts.is_held(holder):
+                    self._held.put(packed, holder[0])
             finally:
                 values[packed] = holder[0]
-        self._max_held = max(_FEW_RECORDS, 2 * len(self._held))
+        self._max_held = max(_FEW_RECORDS, 2 * len(self._held.records))
 
     def _follow_record(self, packed: bytes) -> None:
         new = self._current_parts(packed)
@@ -325,7 +330,8 @@ class IndexedTable(Table[K, V]):
     def _collect(self, add: Callable[[bytes, bytes | None, bytes | None], None]) -> None:
         """Also pass the changed entries to `add`. Raise NotUnique."""
         self._touched.update(self._values)
-        self._follow_touched()
+        for packed in sorted(self._touched):
+            self._follow_record(packed)
         self._check_unique()
         super()._collect(add)
         for entries in self._entries.values():
