@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import copy
 import gc
 import gzip
 import sys
 import tempfile
 import tracemalloc
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -71,7 +69,7 @@ class Shop(State):
 
     @query
     def cheat(self) -> None:
-        self.orders[7].cents = 0
+        del self.orders[7]
 
 
 class DoubleCalls(Migration, version=2):
@@ -127,7 +125,7 @@ async def test_fields_tables_indexes_and_queries_work_in_an_event_loop(backup: P
     with open_backup(Shop, str(backup)) as shop:
         assert type(shop) is Shop
         order = shop.orders[7]
-        assert order is shop.orders[7]
+        assert order == shop.orders[7]
         assert (len(shop.orders), shop.calls, shop.tags) == (ORDERS, 3, ["ann", "ann", "bob"])
         assert [key for key, _ in shop.by_customer["bob"].scan()] == [ORDERS - 2, ORDERS - 1]
         assert shop.revenue("bob") == 2 * ORDERS - 3
@@ -150,13 +148,9 @@ async def test_fields_tables_indexes_and_queries_work_in_an_event_loop(backup: P
         "del shop.orders[7]",
         "shop.orders.clear()",
         "shop.add('eve', 0, 1)",
-        "shop.orders[7].notes.clear(); shop.orders[7]",
-        "shop.tags.clear(); shop.tags",
-        "shop.orders[7].cents = 0; [*shop.by_customer['ann'].scan(limit=8)]",
-        "for order in shop.orders.values(): order.cents = 0",
     ],
 )
-def test_a_change_raises_once_and_leaves_the_instance_usable(backup: Path, change: str) -> None:
+def test_a_change_raises_and_leaves_the_instance_usable(backup: Path, change: str) -> None:
     with open_backup(Shop, backup) as shop:
         with pytest.raises(ConfigError, match="a backup is read-only"):
             exec(change, {"shop": shop})
@@ -170,16 +164,17 @@ def test_other_errors_leave_the_instance_usable(backup: Path) -> None:
             shop.cheat()
         with pytest.raises(TypeError):
             shop.orders["7"]  # type: ignore[index]  # invalid on purpose
-        copy.deepcopy(shop.orders[7]).cents = 0
         assert shop.orders[7].cents == 7
 
 
-def test_the_end_reports_a_change_in_place_but_hides_no_exception(backup: Path) -> None:
-    with pytest.raises(ConfigError, match=r"Shop.orders\[7\]"), open_backup(Shop, backup) as shop:
-        shop.orders[7].cents = 0
-    with suppress(KeyError), open_backup(Shop, backup) as shop:
-        shop.orders[7].cents = 0
-        shop.orders[-1]
+def test_a_change_in_place_reaches_no_other_lookup(backup: Path) -> None:
+    with open_backup(Shop, backup) as shop:
+        order = shop.orders[7]
+        order.notes.clear()
+        shop.tags.clear()
+        assert shop.orders[7] == Order("ann", 7, [NOTE])
+        assert dict(shop.by_customer["ann"].scan(limit=8))[7] == shop.orders[7]
+        assert len(shop.tags) == 3
 
 
 @pytest.mark.slow

@@ -4,17 +4,12 @@ The function builds a temporary copy of the records (`rebuild.py`), and upgrades
 release of the class. The instance belongs to a read that ends only with `close`, `_BackupRead`.
 
 A notebook uses one instance for hours, so this read differs from that of a node. An error does not
-end it, and it cannot wait for its end to find a change in place. For example:
-
-    shop.orders[7].paid = True   # no code of raftify runs for this assignment
-    shop.orders[7].paid          # raises ConfigError, because the object differs from its record
-    shop.orders[7].paid          # False, as in the backup
+end it, and each use of a plain field returns a new object, like each lookup in a table.
 
 Invariants:
 
 - The backup is only read.
-- No lookup returns an object that was changed in place. A change is reported once, at the latest
-  by `close`.
+- No lookup returns an object that was changed in place.
 - The copy has private data, and a notebook's kernel is often killed. So its files are deleted as
   soon as they are complete and open. Windows does not allow that, and deletes them at `close`.
 """
@@ -26,13 +21,11 @@ import shutil
 import weakref
 from contextlib import ExitStack, closing
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, NoReturn
+from typing import TYPE_CHECKING, Generic, NoReturn
 
 from raftify.errors import ConfigError, MalformedMessage, StorageCorrupted, UpgradeRefused
 from raftify.errors.arguments import user_path
 from raftify.objects.api.rebuild import temporary_replica, upgrade_copy
-from raftify.objects.shapes.shape import Field
-from raftify.objects.state.checks import LoadedRecords
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition, Marker, definition_of
 from raftify.objects.state.state import S
@@ -113,9 +106,9 @@ class BackupReader(Generic[S]):
     `state` and its tables, or when the process ends. Use it in one thread at a time.
 
     Attributes:
-        state: the read-only instance. A command or a change raises ConfigError, and the instance
-            stays usable. A change in place, such as `shop.orders[7].paid = True`, raises at the
-            next lookup of that record, or at the latest in `close`.
+        state: the read-only instance. A command or an assignment to a field or table raises
+            ConfigError, and the instance stays usable. Each lookup returns a new object, so
+            `shop.orders[7].paid = True` has no effect on the next lookup.
     """
 
     def __init__(self, read: _BackupRead, /) -> None:
@@ -126,22 +119,11 @@ class BackupReader(Generic[S]):
         return self.state
 
     def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
-        if kind is None:
-            self.close()
-        else:
-            self._read.end()  # a change in place must not hide the exception
+        self.close()
 
     def close(self) -> None:
-        """Delete the copy. The values that were read stay valid, but not `state` and its tables.
-
-        Raises:
-            ConfigError: a value was changed in place. The backup is closed nevertheless.
-        """
-        try:
-            if self._read.loaded is not None:
-                self._read.loaded.check_unchanged()
-        finally:
-            self._read.end()
+        """Delete the copy. The values that were read stay valid, but not `state` and its tables."""
+        self._read.end()
 
     # If type checkers saw this method, they would accept any attribute.
     if not TYPE_CHECKING:
@@ -151,24 +133,6 @@ class BackupReader(Generic[S]):
                 f"a BackupReader has no attribute {name!r}: the instance of the class is "
                 "`open_backup(...).state`"
             )
-
-
-class _CheckedRecords(LoadedRecords):
-    """Also compares a kept object at each lookup, and forgets all objects after a change."""
-
-    __slots__ = ()
-
-    def load(self, field: Field, key: bytes, data: bytes) -> Any:
-        if key in self._records:
-            self._compare(key)
-        return super().load(field, key, data)
-
-    def _compare(self, key: bytes) -> None:
-        try:
-            super()._compare(key)
-        except ConfigError:
-            self._records.clear()  # a loop can have changed many, and one error is enough
-            raise
 
 
 class _BackupRead(StateTransaction):
@@ -182,18 +146,16 @@ class _BackupRead(StateTransaction):
         self, definition: Definition, view: Reader, context: Context, copy: ExitStack
     ) -> None:
         super().__init__(definition, view, context, is_read=True)
-        self.loaded = _CheckedRecords(self.refuse_change)
         # The instance and each table refer to this object, so the copy lasts as long as they do.
         self._close_copy = weakref.finalize(self, copy.close)
 
     def load(self, name: str) -> object:
-        """Return a field. `state` keeps no mutable value, so that each use of one is checked."""
+        """Return a field. `state` keeps no mutable value, so that each use gets a new one."""
         self._check_open()
         field = self._fields[name]
         if field.key is not None or field.codec.is_immutable:
             return super().load(name)
-        assert self.loaded is not None
-        return self.loaded.load(field, field.prefix, self._stored(name))
+        return field.codec.decode(self._stored(name))
 
     def call(self, marker: Marker, args: tuple[object, ...], kwargs: dict[str, object]) -> object:
         """Run a query in a separate read, with the encoded arguments and result of a cluster."""
@@ -220,7 +182,6 @@ class _BackupRead(StateTransaction):
     def end(self) -> None:
         """Make the instance and its tables unusable, and delete the copy."""
         self.has_ended = True
-        self.loaded = None
         attributes = vars(self.state)
         attributes.clear()
         attributes["_raftify_transaction"] = self

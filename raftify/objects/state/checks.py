@@ -5,8 +5,9 @@ stored. So the transaction fails in these cases:
 
 - **A read changes the state.** Its changes are not stored, so two callers of a query with
   `self.next_id += 1` would get the same id. An assignment or a deletion fails at once. A change in
-  place is found by encoding each object again, when the read frees it or ends (`LoadedRecords`).
-  A record that a query returns is encoded only once, because its result has those bytes.
+  place is found by encoding the object again at the end. For the records of tables, only the test
+  tools do that, because it doubles the time of a scan. Each lookup of a read returns a new object,
+  so such a change reaches no other lookup.
 - **A command stores one mutable object as two records.** After `self.history[n] = self.orders[n]`,
   the next command would get two orders, and change only one of them (`describe_shared`). Records
   can share a part, as after `dataclasses.replace`. Each one stores the value of that part.
@@ -43,16 +44,6 @@ from typing import Any, Final, NamedTuple, NoReturn
 
 from raftify.objects.shapes.shape import Field
 from raftify.objects.values.limits import LimitedRecord, new_violation
-
-#: A read keeps this number of the records that it has used last. Otherwise a loop that looks up
-#: two large records would decode them in each pass.
-_RECENT_RECORDS: Final = 8
-#: A read frees the records that its code no longer holds after it has loaded this number of bytes.
-_KEPT_BYTES: Final = 16 << 10
-#: The same if its code has held all records at the last attempt. It probably collects a result.
-_COLLECTED_BYTES: Final = 1 << 20
-#: An estimate of the memory for the objects of a record, in addition to its stored bytes.
-_OBJECT_BYTES: Final = 512
 
 #: The classes of these packages are bases of the user's classes. Their attributes are not compared.
 _LIBRARIES: Final = ("abc", "builtins", "pydantic", "typing")
@@ -92,7 +83,7 @@ _GUARD: Final = _Guard()
 
 
 class Record(NamedTuple):
-    """A plain field or a record of a table, at the end of a command.
+    """A plain field or a record of a table, at the end of a transaction.
 
     Attributes:
         key: the stored key.
@@ -105,73 +96,6 @@ class Record(NamedTuple):
     value: Any
     old: bytes | None
     exists: bool = True
-
-
-class LoadedRecords:
-    """The mutable records of tables that one read has decoded, in the order of their last use.
-
-    A lookup returns the same object as an earlier one while the code holds it or a part of it. So
-    `is` works as in a command, as in `[user for user in users.values() if user is not oldest]`.
-    The other objects are freed from time to time, so a scan of any size needs little memory.
-    Each object is compared with its record before it is freed, so each change in place is found.
-
-    Args:
-        refuse: fails the read. It gets the name of a changed record.
-    """
-
-    __slots__ = ("_records", "_refuse", "_room")
-
-    def __init__(self, refuse: Callable[[str], NoReturn]) -> None:
-        #: The object, the stored bytes and the table, by stored key.
-        self._records: dict[bytes, tuple[Any, bytes, Field]] = {}
-        self._refuse = refuse
-        #: The bytes that can be loaded before the next call of `_free`.
-        self._room = _KEPT_BYTES
-
-    def load(self, field: Field, key: bytes, data: bytes) -> Any:
-        """Return the object for the record `key` of the table `field`, whose bytes are `data`."""
-        record = self._records.pop(key, None)
-        if record is None:
-            if self._room < 0:
-                self._free()
-            self._room -= len(data) + _OBJECT_BYTES
-            record = field.codec.decode(data), data, field
-        self._records[key] = record
-        return record[0]
-
-    def forget_unchanged(self, field: Field, encoded: dict[int, bytes]) -> None:
-        """Forget the records of `field` that still have their stored bytes, at the end of the read.
-
-        Args:
-            encoded: the current bytes of some objects, by their `id`.
-        """
-        for key, (value, data, table) in [*self._records.items()]:
-            if table is field and encoded.get(id(value)) == data:
-                del self._records[key]
-
-    def check_unchanged(self) -> None:
-        """Fail the read if it has changed one of the kept records in place."""
-        for key in self._records:
-            self._compare(key)
-
-    def _compare(self, key: bytes) -> None:
-        value, data, field = self._records[key]
-        if field.codec.was_changed(value, data):
-            self._refuse(field.place(key))
-
-    def _free(self) -> None:
-        """Compare and forget the records that the code does not hold, except for recent ones."""
-        records = self._records
-        older = [*records][:-_RECENT_RECORDS]
-        count = len(records)
-        for key in older:
-            field = records[key][2]
-            if not field.codec.parts.is_held(records[key]):
-                self._compare(key)
-                del records[key]
-        self._room = _COLLECTED_BYTES if older and len(records) == count else _KEPT_BYTES
-        # The room grows with the kept records, so that the time of all calls is linear.
-        self._room += len(records) * _OBJECT_BYTES
 
 
 def describe_shared(records: Iterable[Record]) -> str | None:

@@ -1,7 +1,7 @@
 """Finds the mutable objects in a value, such as an order, its list of lines, and each line.
 
-Code can change a record in place while it refers to one of these objects. So a read must keep such
-a record (`state/checks.py`), and an index must compare it again (`state/tables/indexed_table.py`).
+Code can change a record in place while it refers to one of these objects. So an index must compare
+such a record again (`state/tables/indexed_table.py`).
 
 Lists, sets, deques, dicts, bytearrays and the instances of classes are mutable. Tuples, frozensets
 and instances of frozen classes are not, but their parts can be. The search uses the class of each

@@ -10,8 +10,7 @@ For example, a command runs `self.accounts["a"].balance += 1`. The table decodes
 keeps the object in `_values` and the stored bytes in `_old`. It does not notice the change. At the
 end, `_collect` encodes each kept object, and reports those whose bytes differ. A table of
 immutable values keeps only the assigned ones. The number and the size of the kept records are
-limited (`context.py`). A read cannot change the table, and keeps its objects in `LoadedRecords`
-(`checks.py`).
+limited (`context.py`). A read cannot change the table, and gets a new object at each lookup.
 
 A scan must also show the keys that this transaction has inserted, and omit the deleted ones. For
 that, the table has a private `Overlay`. It hides the deleted keys, and has an empty value for each
@@ -86,7 +85,9 @@ class Table(MutableMapping[K, V]):
     - A command can change a value in place: `self.accounts[name].balance += 1`.
     - Records are stored by value. Two records can share a part, such as a list, until the command
       ends. It fails if two whole records are one mutable object: store a key, or a copy.
-    - A read fails if it changes the table or a value. It can scan any number of records.
+    - A read can scan any number of records. It fails if it assigns or deletes one.
+    - In a read, each lookup returns a new object, so compare keys instead of using `is`. A change
+      of that object is not stored, and the test tools report it.
     - A loop can change the table. It visits the keys that existed at its start, and that were not
       deleted since.
     - A lookup of None finds no record, also if None is a part of a tuple or of a prefix.
@@ -237,7 +238,7 @@ class Table(MutableMapping[K, V]):
         return self
 
     def copy(self) -> dict[K, V]:
-        """Return a dict with all records. As in `dict.copy`, the values are the same objects."""
+        """Return a dict with all records. In a command, the values are the table's objects."""
         return dict(self.scan())
 
     def popitem(self) -> NoReturn:
@@ -406,19 +407,18 @@ class Table(MutableMapping[K, V]):
         return self._read(packed) is not None
 
     def _load(self, packed: bytes, data: bytes) -> V:
-        """Decode a record. Keep the object if the code could change it in place."""
+        """Decode a record. A command keeps the object if the code could change it in place."""
         scope = self._scope
         codec = self._field.codec
-        value: V
+        value: V = codec.decode(data)
         if codec.is_immutable:
-            value = codec.decode(data)
-        elif scope.loaded is not None:
-            value = scope.loaded.load(self._field, packed, data)
-        else:
-            value = codec.decode(data)
+            return value
+        if not scope.is_read:
             scope.touch(len(data))
             self._values[packed] = value
             self._old[packed] = data
+        elif scope.loaded is not None:
+            scope.loaded.append(Record(self._field, packed, value, data))
         return value
 
     def _use(self, packed: bytes) -> V:
@@ -584,7 +584,13 @@ class _Items(_View, ItemsView[K, V]):
 
 class _Values(_View, ValuesView[V]):
     def __iter__(self) -> Iterator[V]:
-        return (value for _, value in self._mapping.scan())
+        # Unlike `scan`, this does not decode the keys.
+        table = self._mapping
+        records = table._walk(*table._bounds(None, None), reverse=False)
+        return (
+            table._use(key) if key in table._values else table._load(key, data)
+            for key, data in records
+        )
 
     def __reversed__(self) -> Iterator[V]:
         return (value for _, value in self._reversed_items())

@@ -159,6 +159,7 @@ class FieldsForm(Form):
         #: True after the form has read a map with a missing or an unknown field; see
         #: `Codec.changed`. It never becomes False again.
         self.has_read_other_fields = False
+        self._is_record = purpose is Purpose.RECORD
         #: `read` calls `validate`. This is True only for arguments.
         self.validates = False
 
@@ -281,7 +282,7 @@ class FieldsForm(Form):
         if budget := BUDGET.get():
             budget.spend_values(1)
         # An omitted parameter only gets its default. A typed dict notes its optional keys itself.
-        if type(self) is not FieldsForm and not attribute.is_optional:
+        if not self._is_record and type(self) is not FieldsForm and not attribute.is_optional:
             self._note(Difference.MISSING, [attribute.stored_name])
         if attribute.default is not MISSING:
             values[name] = attribute.form.read(attribute.default, 0)
@@ -292,6 +293,8 @@ class FieldsForm(Form):
 
     def _check_unknown(self, plain: dict[Any, Any], *, is_complete: bool) -> None:
         """Note if another release has written the map. Refuse an unknown field of an argument."""
+        if self._is_record and self.has_read_other_fields:
+            return  # a scan of old records comes here for each one
         unknown = plain.keys() - self._keys
         if unknown or not is_complete:
             self.has_read_other_fields = True
