@@ -39,7 +39,7 @@ from raftify.objects.values.keys import FieldLayout, KeyCodec, KeyLayout
 from raftify.objects.values.plain import member_of, objects_in
 
 #: Replaces the value of a secret, as in pydantic.
-SECRET_MASK: Final = "**********"
+SECRET_MASK: Final = "**********"  # noqa: S105 - no password
 #: Converts a word of a command line to an item of a key, by the kind of its layout.
 _WORDS: Final[dict[str, Callable[[str], object]]] = {
     "bool": json.loads,
