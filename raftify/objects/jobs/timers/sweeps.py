@@ -5,13 +5,10 @@ a timer with a range of keys (`Sweep` in `store/jobs.py`). Each of its runs is o
 the next records, and stores the new start of the range. So a sweep has the attempts, the dead
 letters, the pauses and the tools of a timer (`steps.py`).
 
-Each *visit* is a separate transaction, exactly like a call of the command. It has its own revision,
-its own checks and limits, and its own keys for the jobs that it schedules. One more transaction
-stores the position. All of them are in one log entry.
-
-For example, a step begins at revision 10 and at the key "a". It visits "a" and "b" with the
-revisions 10 and 11, and then the command raises for "c". Revision 12 stores "c" as the position,
-with its first failure. The changes of "a" and "b" are stored, and the next attempt begins at "c".
+Each *visit* has the effect of a separate call of the command. The first one of a step has its own
+transaction, and the next ones run in groups (`groups.py`). A group that fails stores nothing, and
+the step continues with single visits. So the records before a bad one are stored, and the error has
+its key. One more transaction stores the position. All of them are in one log entry.
 
 The time limit and the end of a child process lose the whole step, and do not show the record. That
 attempt does not count. The following steps visit one record each, so the next such failure has a
@@ -27,8 +24,8 @@ Invariants:
   visited once, also after a failover.
 - Except for a lost leader, only a single record can fail an attempt, and the error has its key.
   Each record has all attempts of a timer.
-- A step begins no further visit after 25 ms, 2,000 records or 256 KiB. So the time limit of the
-  command, which the leader applies to the whole step, is that of one visit, within 25 ms.
+- A step begins no visit after 25 ms or 2,000 records, and no transaction after 256 KiB. So the time
+  limit, which the leader applies to the whole step, is that of one visit, within 25 ms.
 - The next step waits as long as the last one has run, so a sweep takes at most half of the leader.
 - A visit sees its sweep as a stored job. If it cancels or replaces that job, the step ends.
 """
@@ -36,7 +33,7 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from msgspec import structs
@@ -46,6 +43,7 @@ from raftify.errors.arguments import short_repr
 from raftify.objects.jobs.attempts import Attempts
 from raftify.objects.jobs.releases import table_of
 from raftify.objects.jobs.timers.backoff import end_backoff
+from raftify.objects.jobs.timers.groups import Group, allows_groups
 from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import CommandOutcome, run_command
@@ -57,19 +55,21 @@ from raftify.objects.values.methods import encode_failure, failure_message, is_f
 #: commands wait for it. Shorter steps would be slow, because each one needs two log entries.
 STEP_RECORDS: Final = 2000
 _STEP_SECONDS: Final = 0.025
-#: The same limit for the bytes of its changes. The last visit must still fit into the log entry.
+#: The same limit for the bytes of its changes. The last transaction must still fit into the entry.
 _STEP_BYTES: Final = 256 << 10
+#: Larger groups would save little, and repeat more visits after a failure.
+_GROUP_RECORDS: Final = 100
 
 
 class SweepStep:
     """Runs one step of a claimed sweep.
 
     Args:
-        context: for the first visit. Each further visit gets the next revision.
+        context: for the first transaction. Each further one gets the next revision.
         clock: returns seconds, for the duration of the step.
 
     Attributes:
-        visits: the outcomes of the successful visits. The changes in `attempts` follow them.
+        visits: the outcomes of the successful visits and groups. `attempts` has later changes.
     """
 
     def __init__(
@@ -92,9 +92,13 @@ class SweepStep:
         self._sweep = job.sweep
         self._context = context
         self._clock = clock
+        self._table = table
         self._prefix = table.prefix
         self._keys = table.key
         self._method = definition.commands[job.command]
+        #: The call of the last single visit. A group replaces its key.
+        self._call = b""
+        self._visited = 0
         #: The stored key at which the sweep continues.
         self._low = job.sweep.low
         #: The next stored keys from `_low` on, without a gap.
@@ -115,13 +119,19 @@ class SweepStep:
         start = self._clock()
         limit = 1 if self._sweep.single_steps else STEP_RECORDS
         size = len(self._job.call) + len(self._sweep.then_call)
+        has_groups = allows_groups(self._method, self._job.call, self._table)
         while (key := self._next_key()) is not None:
             seconds = self._clock() - start
-            is_full = len(self.visits) >= limit or size > _STEP_BYTES or seconds > _STEP_SECONDS
+            is_full = self._visited >= limit or size > _STEP_BYTES or seconds > _STEP_SECONDS
             if self.visits and is_full:
                 # `elapsed` is the start of this step, so the wait begins `seconds` after it.
                 self._continue_after(2 * seconds if waits else 0.0)
                 return
+            if has_groups and self.visits:
+                group = self._visit_group(start + _STEP_SECONDS, available_bytes - size)
+                has_groups = group is not None
+                size += group.size if group else 0
+                continue
             outcome = self._visit(key)
             size += outcome.size
             if is_failure(outcome.result):
@@ -131,7 +141,8 @@ class SweepStep:
             if outcome.growth > 0 and size > available_bytes:
                 self._attempts.wait_for_space(self._store_position())
                 return
-            self._accept(key, outcome)
+            self._ahead.popleft()
+            self._accept([key], outcome)
             if self._has_deleted_job(outcome):
                 return
         self._finish()
@@ -175,16 +186,39 @@ class SweepStep:
             call = self._method.with_first(self._job.call, key)
         except (ConfigError, MalformedMessage) as error:
             return CommandOutcome(encode_failure(error), "")
+        self._call = call
         definition = self._definition
         context = self._context._later(len(self.visits))
         return run_command(
             definition, self._attempts.view, call, context, definition.on_timer_error, is_job=True
         )
 
-    def _accept(self, key: bytes, outcome: CommandOutcome) -> None:
-        """Keep a successful visit, and show its changes to the next one."""
-        self._low = key + b"\0"
-        self._ahead.popleft()
+    def _visit_group(self, deadline: float, available_bytes: float) -> CommandOutcome | None:
+        """Visit and accept the next records. Return None if they need single visits."""
+        # The first groups are small, so that one that fails wastes little of the step.
+        count = min(4 * self._visited, _GROUP_RECORDS, STEP_RECORDS - self._visited)
+        view = self._attempts.view
+        keys: list[bytes] = []
+
+        def records() -> Iterator[tuple[bytes, bytes]]:
+            for record in view.scan(self._low, self._sweep.high):
+                keys.append(record[0])
+                yield record
+                if len(keys) >= count or self._clock() > deadline:
+                    return
+
+        group = Group(self._definition, view, self._context, is_read=False)
+        outcome = group.visit(self._method, self._call, self._table, records())
+        if outcome is None or outcome.size > available_bytes:
+            return None
+        self._ahead.clear()
+        self._accept(keys, outcome)
+        return outcome
+
+    def _accept(self, keys: list[bytes], outcome: CommandOutcome) -> None:
+        """Keep successful visits, and show their changes to the next one."""
+        self._low = keys[-1] + b"\0"
+        self._visited += len(keys)
         self._undisturbed += 1
         if outcome.changes is not None:
             self._attempts.view.update(outcome.changes)
@@ -231,7 +265,7 @@ class SweepStep:
             sweep,
             suspect_until=sweep.visited + STEP_RECORDS if is_new_suspect else sweep.suspect_until,
             low=self._low,
-            visited=sweep.visited + len(self.visits),
+            visited=sweep.visited + self._visited,
             single_steps=max(0, sweep.single_steps - 1),
         )
 
