@@ -47,7 +47,7 @@ class Depot(Notes):
     @command
     def start(self, name: str, args: list[Any]) -> None:
         for key in range(len(plan)):
-            self.items[key] = Item(key, 0, [], -1 if key == 2 else 0)
+            self.items[key] = Item(key, 0, [], -1 if plan[key] is repair else 0)
         context().for_each(self.items, getattr(Depot, name), *args).named("job")
 
     @command
@@ -93,6 +93,10 @@ def catch_all(depot: Depot, _key: int) -> None:
         depot.total += 1
 
 
+def repair(depot: Depot, key: int) -> None:
+    depot.items[key].stock = 0
+
+
 def reinsert(depot: Depot, key: int) -> None:
     depot.items[key] = replace(depot.items.pop(key), shelf=key)
 
@@ -133,7 +137,7 @@ ACTIONS: list[Action] = [
     lambda d, k: setattr(d.items[k], "code", k + 1),
     lambda d, k: setattr(d.items[k], "code", -k),
     lambda d, k: setattr(d.items[k], "stock", -1),
-    lambda d, k: setattr(d.items[k], "stock", 0),
+    repair,
     lambda d, k: setattr(d.items[k], "tags", None),
 ]
 
@@ -141,7 +145,7 @@ ACTIONS: list[Action] = [
 def started(actions: list[Action], name: str = "visit", *args: object) -> Stepper:
     plan[:] = actions
     leader = Stepper(Depot)
-    # Record 2 is invalid, as if a release without the limit had stored it.
+    # A record for `repair` is invalid, as if a release without the limit had stored it.
     with patch.object(StateTransaction, "_check_limits"):
         leader.call(Depot.start, name, [*args])
     return leader
@@ -163,7 +167,7 @@ def compare(actions: list[Action], name: str = "visit", *args: object) -> None:
 @pytest.mark.parametrize("first", ACTIONS)
 def test_each_pair_of_visits_stores_the_same_in_a_group(first: Action) -> None:
     for second in ACTIONS:
-        compare([tag, first, second, OWN_RECORD[3]])
+        compare([tag, first, second])
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -184,7 +188,7 @@ def test_visits_that_read_the_revision_get_different_ones() -> None:
 
 @pytest.mark.parametrize("action", OWN_RECORD)
 def test_visits_of_their_own_records_share_transactions(action: Action) -> None:
-    leader = started([lambda d, k: None] * 3 + [action] * 200)
+    leader = started([action] * 200)
     leader.wait()
     assert leader.jobs.counts() == (0, 0)
     assert leader.context().revision < 15
