@@ -141,7 +141,7 @@ async def measure_export(run: Run, program: Program) -> None:
 
 
 async def measure(run: Run) -> None:
-    program = Program((sys.executable, "-m", "benchmarks.records_node"))
+    program = Program((sys.executable, "-m", "tests.robustness.load.large_state"))
     if "records" in run.arguments.only:
         await measure_members(run, program)
     if "export" in run.arguments.only:

@@ -13,7 +13,7 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
-from benchmarks.machine import BUILD, interpreter_build
+from benchmarks.peers.machine import BUILD, interpreter_build
 
 _PACKAGES = ("raftify-py", "grpcio", "lmdb", "rocksdict", "uvloop")
 

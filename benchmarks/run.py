@@ -10,7 +10,7 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from pathlib import Path
 
 from benchmarks.driver import Cluster, InvalidRun, Program
-from benchmarks.machine import objections, observe_machine
+from benchmarks.peers.machine import objections, observe_machine
 from benchmarks.results import Results
 from examples.support.children import TOP, ChildFailed
 from raftify.raft.config.secret import generate_secret

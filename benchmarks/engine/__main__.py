@@ -16,7 +16,7 @@ from time import process_time
 import raftify
 from benchmarks.engine.load import Load, LoadFailed, LoadResult, run_load
 from examples.matchengine.engine.orders import Kind, PlaceOrder, Side
-from examples.matchengine.flow import order_flow
+from tests.examples.matchengine.flow import order_flow
 from examples.matchengine.machine import MatchMachine
 from examples.support.children import TOP, ChildFailed, Children
 from examples.support.process_cluster import ProcessCluster, StepTimeout, leader_of
@@ -92,7 +92,7 @@ async def measure_cluster(
         LoadFailed: a command had an unexpected result, or the states of the nodes differ.
     """
     async with Children() as children:
-        cluster = ProcessCluster(children, work, "benchmarks.engine.node")
+        cluster = ProcessCluster(children, work, "tests.examples.matchengine.node")
         try:
             return await run_rounds(cluster, commands, rounds, report)
         except (ChildFailed, StepTimeout, LoadFailed):

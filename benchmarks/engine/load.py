@@ -10,7 +10,7 @@ from time import perf_counter
 from typing import NamedTuple
 
 from examples.matchengine.engine.results import Reason, Rejected, decode_result
-from examples.matchengine.flow import order_flow
+from tests.examples.matchengine.flow import order_flow
 from raftify.errors import RaftifyError
 
 ProposeMany = Callable[[Sequence[bytes]], Awaitable[Sequence[bytes | RaftifyError]]]

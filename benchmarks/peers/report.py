@@ -5,7 +5,7 @@ their medians in published.json, and replaces the marked blocks of the pages. Wi
 uses the stored medians.
 
 A run replaces only the parts that it has measured. Each part keeps the settings of its run, so the
-pages say how each figure was measured. A run with an objection of `benchmarks.machine` is refused.
+pages say how each figure was measured. A run with an objection of `benchmarks.peers.machine` is refused.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from typing import Any, Self
 
 from benchmarks.driver import CPU_BY_ROLE, P50, P99, RATE
 from benchmarks.load import IN_FLIGHT
-from benchmarks.machine import BUILD, HIGHEST_SPEED, SPEED_AFTER, SPEED_BEFORE, STEAL
+from benchmarks.peers.machine import BUILD, HIGHEST_SPEED, SPEED_AFTER, SPEED_BEFORE, STEAL
 from benchmarks.results import Table, format_number
 from examples.support.children import TOP
 

@@ -16,7 +16,7 @@ from examples.matchengine.client import MatchClient
 from examples.matchengine.engine.amounts import SCALE
 from examples.matchengine.engine.orders import CancelOrder, Command
 from examples.matchengine.engine.results import Cancelled, Placed, Rejected, Result
-from examples.matchengine.flow import order_flow
+from tests.examples.matchengine.flow import order_flow
 from examples.matchengine.machine import MatchMachine
 from examples.support.children import Children
 from examples.support.process_cluster import ProcessCluster, leader_of
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 @asynccontextmanager
 async def cluster_of_three(directory: Path) -> AsyncIterator[ProcessCluster]:
     async with Children() as children:
-        cluster = ProcessCluster(children, directory, "benchmarks.engine.node")
+        cluster = ProcessCluster(children, directory, "tests.examples.matchengine.node")
         await cluster.form()
         yield cluster
 
