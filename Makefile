@@ -100,8 +100,8 @@ MINUTES = 60
 soak: $(VENV)/.integration ## search for bugs with new seeds; MINUTES=60
 	@scripts/soak.sh $(BIN)/python $(MINUTES) $(FIRST_SEED)
 
-NAME = cluster
-bench: $(VENV)/.bench ## measure speed; NAME=cluster selects a module of benchmarks/
+NAME = peers
+bench: $(VENV)/.bench ## compare the speed with other systems; NAME=upgrades measures an upgrade
 	@$(RUN) benchmarks.$(NAME) $(ARGS)
 
 # The release check and its parts

@@ -1,1 +1,10 @@
-"""Benchmarks of a cluster, of the core alone, and of the simulator."""
+"""The programs that measure the figures of the README and the manual.
+
+peers/       the comparison with other systems
+upgrades/    the pause of an upgrade
+systems/     the programs of the other systems
+node.py      a node and a client of a state machine
+driver.py    starts a cluster, measures it, and checks the measurement
+process.py   the commands of a measured process
+load.py      the load generator
+"""

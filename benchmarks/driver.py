@@ -6,21 +6,23 @@ import asyncio
 import json
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from statistics import fmean
 from time import perf_counter
-from typing import Any, Self
+from typing import Self
 
 from benchmarks.load import Round
 from benchmarks.process import Setup
-from examples.support.children import Child, ChildFailed, Children, free_ports
+from examples.support.children import TOP, Child, ChildFailed, Children, free_ports
 from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, NodeState
 
-RATE, P50, P99, CPU = "per second", "p50 ms", "p99 ms", "CPU µs each"
-CPU_BY_ROLE = ("leader, CPU µs", "each follower, CPU µs", "client, CPU µs")
+RATE, P50, P99 = "per second", "p50 ms", "p99 ms"
+LEADER_CPU, FOLLOWER_CPU = "leader, CPU µs", "each follower, CPU µs"
+#: The default place for results and data. The temporary directory may be in memory.
+RESULTS = TOP / "bench-results"
 #: Duration of a warm-up relative to its measurement.
 _WARM_UP = 0.2
 
@@ -31,13 +33,10 @@ class InvalidRun(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Program:
-    """The command and the options of the processes of a system. The default is raftify."""
+    """The command of the processes of a system. The default is raftify."""
 
-    command: Sequence[str] = (sys.executable, "-m", "benchmarks.node")
-    options: Mapping[str, Any] = field(default_factory=dict)
+    command: tuple[str, ...] = (sys.executable, "-m", "benchmarks.node")
     ports_per_node: int = 1
-    #: The number of writes that a node counts for one lock and its release.
-    writes_per_lock: int = 0
 
 
 class Cluster:
@@ -49,7 +48,6 @@ class Cluster:
         self._children = children
         self._directory = directory
         self.addresses = [f"127.0.0.1:{p}" for p in free_ports(size * program.ports_per_node)]
-        self._client: Child | None = None
         #: The term at the last `find_leader`.
         self.term = 0
         self.nodes: dict[int, Child] = {}
@@ -82,15 +80,11 @@ class Cluster:
     def follower_index(self) -> int:
         return max(self.nodes.keys() - {self.leader_index})
 
-    async def client(self) -> Child:
-        """Return the client process. The first call starts it."""
-        if self._client is None:
-            self._client = await self.spawn("client", self.leader_index, "")
-        return self._client
-
-    async def source(self, name: str) -> Child:
-        """Return the process that sends the requests: "local" is the leader, else the client."""
-        return self.leader if name == "local" else await self.client()
+    async def start_client(self, *command: str) -> Child:
+        """Start a client, and wait until it answers. The default command is that of the system."""
+        client = await self._spawn("client", self.leader_index, "", *command)
+        await client.call("cpu")
+        return client
 
     def data_directory(self, index: int) -> Path:
         return self._directory / f"node-{index + 1}"
@@ -98,7 +92,7 @@ class Cluster:
     async def start(self, index: int) -> Child:
         data = self.data_directory(index)
         data.mkdir(mode=0o700, exist_ok=True)
-        self.nodes[index] = await self.spawn(data.name, index, str(data))
+        self.nodes[index] = await self._spawn(data.name, index, str(data))
         return self.nodes[index]
 
     async def kill(self, index: int) -> None:
@@ -108,9 +102,8 @@ class Cluster:
         """Take the data from a node that does not run. A deletion would stall the shared disk."""
         self.data_directory(index).rename(self._directory / f"lost-{index + 1}")
 
-    async def spawn(self, name: str, index: int, directory: str, *command: str) -> Child:
-        """Start a process with a `Setup`. The default command is that of the system."""
-        setup = Setup(index, self.addresses, directory, dict(self.program.options))
+    async def _spawn(self, name: str, index: int, directory: str, *command: str) -> Child:
+        setup = Setup(index, self.addresses, directory)
         return await self._children.execute(
             *(command or self.program.command),
             json.dumps(asdict(setup)),
@@ -163,28 +156,17 @@ class Cluster:
         result: Round = await source.call(command, *arguments)
         if command.startswith("write"):
             self.acknowledged += result["acknowledged"]
-        elif command == "lock":
-            self.acknowledged += self.program.writes_per_lock * result["acknowledged"]
         return result
 
     async def measure(
-        self,
-        source: Child,
-        command: str,
-        in_flight: int,
-        seconds: float,
-        *arguments: object,
-        by_role: bool = False,
+        self, source: Child, command: str, in_flight: int, seconds: float
     ) -> dict[str, float]:
-        """Run `command` after a warm-up. Return rate, latency and CPU time of all processes.
-
-        With `by_role`, the result also has the CPU times of `CPU_BY_ROLE`.
-        """
-        processes = list({*self.nodes.values(), source})
-        await self.load(source, command, in_flight, _WARM_UP * seconds, *arguments)
+        """Run `command` after a warm-up. Return rate, latency and the CPU time for one request."""
+        processes = list(self.nodes.values())
+        await self.load(source, command, in_flight, _WARM_UP * seconds)
         await self.check()
         before = await _cpu_seconds(processes)
-        result = await self.load(source, command, in_flight, seconds, *arguments)
+        result = await self.load(source, command, in_flight, seconds)
         # The CPU time includes the remaining work of a slow follower.
         await self.check()
         used = {
@@ -197,25 +179,11 @@ class Cluster:
             RATE: result["per_second"],
             P50: result["p50_ms"],
             P99: result["p99_ms"],
-            CPU: sum(used.values()),
+            LEADER_CPU: used.pop(self.leader),
         }
-        if by_role:
-            leader, follower, client = CPU_BY_ROLE
-            values[leader] = used[self.leader]
-            if followers := [node for node in self.nodes.values() if node is not self.leader]:
-                values[follower] = fmean(used[node] for node in followers)
-            if source not in self.nodes.values():
-                values[client] = used[source]
+        if used:
+            values[FOLLOWER_CPU] = fmean(used.values())
         return values
-
-    async def idle_cpu(self, seconds: float) -> list[float]:
-        """Return the CPU usage of each node in percent of a core. The leader is the first."""
-        nodes = sorted(self.nodes.values(), key=lambda node: node is not self.leader)
-        await asyncio.sleep(_WARM_UP * seconds)
-        before, start = await _cpu_seconds(nodes), perf_counter()
-        await asyncio.sleep(seconds)
-        after, elapsed = await _cpu_seconds(nodes), perf_counter() - start
-        return [100 * (b - a) / elapsed for a, b in zip(before, after, strict=True)]
 
 
 async def _cpu_seconds(processes: Sequence[Child]) -> list[float]:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from time import perf_counter
 from typing import TypedDict, TypeVar
 
 T = TypeVar("T")
 
 PAYLOAD = bytes(range(100))
-IN_FLIGHT = (1, 64, 256, 1024)
+IN_FLIGHT = (1, 64, 1024)
 
 
 class Round(TypedDict):
@@ -35,7 +34,6 @@ async def run_round(
     seconds: float,
     *,
     items: int = 1,
-    clock: Callable[[], float] = perf_counter,
 ) -> Round:
     """Call `request(data)` repeatedly in `in_flight` tasks, at least once in each.
 
@@ -47,18 +45,18 @@ async def run_round(
     would be too low for a system that completes its calls in batches. A pause at the end still
     counts, because at most the median latency is subtracted.
 
-    The rate and `acknowledged` count each call as `items` entries or records.
+    The rate and `acknowledged` count each call as `items` records.
     """
     latencies: list[float] = []
     late: list[tuple[float, float]] = []
-    start = clock()
+    start = perf_counter()
     end = start + seconds
 
     async def repeat() -> None:
-        started = clock()
+        started = perf_counter()
         while True:
             await request(data)
-            returned = clock()
+            returned = perf_counter()
             if returned >= end:
                 late.append((started - start, returned - start))
                 return
@@ -72,26 +70,6 @@ async def run_round(
     result["per_second"] *= items
     result["acknowledged"] *= items
     return result
-
-
-def run_round_in_threads(request: Callable[[], object], threads: int, seconds: float) -> Round:
-    """Call `request` repeatedly in each of `threads` threads, and measure like `run_round`."""
-    latencies: list[float] = []
-    start = perf_counter()
-
-    def repeat(_number: int) -> tuple[float, float]:
-        started = perf_counter()
-        while True:
-            request()
-            returned = perf_counter()
-            if returned >= start + seconds:
-                return started - start, returned - start
-            latencies.append(returned - started)
-            started = returned
-
-    with ThreadPoolExecutor(threads) as pool:
-        late = list(pool.map(repeat, range(threads)))
-    return _summarize(latencies, late, seconds)
 
 
 def _summarize(in_time: list[float], late: list[tuple[float, float]], seconds: float) -> Round:

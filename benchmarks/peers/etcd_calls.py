@@ -1,7 +1,7 @@
 """The gRPC methods of etcd that the benchmarks call.
 
-The messages have only the used fields, with the numbers of etcd's rpc.proto, kv.proto and
-v3lock.proto. They are built at the import, so the benchmarks need no generated code.
+The messages have only the used fields, with the numbers of etcd's rpc.proto and kv.proto.
+They are built at the import, so the benchmarks need no generated code.
 """
 
 from __future__ import annotations
@@ -20,10 +20,6 @@ def _bytes(name: str, number: int) -> Field:
     return Field(name=name, number=number, type=Field.TYPE_BYTES)
 
 
-def _integer(name: str, number: int) -> Field:
-    return Field(name=name, number=number, type=Field.TYPE_INT64)
-
-
 def _list(name: str, number: int, of: str) -> Field:
     return Field(name=name, number=number, type_name=of, label=Field.LABEL_REPEATED)
 
@@ -34,12 +30,6 @@ _FIELDS: dict[str, list[Field]] = {
     "PutResponse": [],
     "RangeRequest": [_bytes("key", 1)],
     "RangeResponse": [_list("kvs", 2, of="KeyValue")],
-    "LeaseGrantRequest": [_integer("TTL", 1)],
-    "LeaseGrantResponse": [_integer("ID", 2)],
-    "LockRequest": [_bytes("name", 1), _integer("lease", 2)],
-    "LockResponse": [_bytes("key", 2)],
-    "UnlockRequest": [_bytes("key", 1)],
-    "UnlockResponse": [],
 }
 
 
@@ -53,9 +43,11 @@ def _build_messages() -> dict[str, Any]:
 _MESSAGES = _build_messages()
 
 
-def etcd_method(channel: Any, service: str, name: str) -> Callable[..., Any]:
+def etcd_method(channel: Any, name: str) -> Callable[..., Any]:
     """Return a function that calls a method. Its arguments are the fields of the request."""
     request = _MESSAGES[f"{name}Request"]
     response = _MESSAGES[f"{name}Response"]
-    call = channel.unary_unary(f"/{service}/{name}", request.SerializeToString, response.FromString)
+    call = channel.unary_unary(
+        f"/etcdserverpb.KV/{name}", request.SerializeToString, response.FromString
+    )
     return lambda **fields: call(request(**fields), timeout=_TIMEOUT_SECONDS)

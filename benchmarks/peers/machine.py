@@ -4,16 +4,12 @@ A virtual machine shares its cores with others. On a busy host, a call can take 
 and the ratio of two systems changes, too. So each run of a benchmark measures the speed of a fixed
 Python loop before and after its work. It also reads the steal time: the time in which a core was
 ready to run, but the host did not run it. Only Linux reports that time.
-
-A core is also slower while the host runs other work on its second hardware thread. That is no steal
-time. So the results have the highest speed of a few milliseconds, too: if it is far above the two
-means, the host was busy. This alone is no objection, because it is the usual state of many hosts.
-
-The values are stored in the settings of the results. So `objections` can also judge a saved run.
 """
 
 from __future__ import annotations
 
+import os
+import platform
 import statistics
 import sys
 import sysconfig
@@ -26,7 +22,6 @@ from typing import Any
 #: Names of settings. A speed is in millions of iterations of a loop per second.
 SPEED_BEFORE = "speed before"
 SPEED_AFTER = "speed after"
-HIGHEST_SPEED = "highest speed"
 STEAL = "% steal time"
 BUILD = "build"
 #: The values of `BUILD`. An optimized CPython was built with profile-guided optimization (PGO).
@@ -57,6 +52,15 @@ def interpreter_build() -> str:
         return OPTIMIZED
     # Another distribution may do the same.
     return UNKNOWN if sys.base_prefix == "/usr" else UNOPTIMIZED
+
+
+def describe_machine() -> dict[str, Any]:
+    return {
+        "cores": os.cpu_count(),
+        "system": f"{platform.system()} {platform.machine()}",
+        "python": platform.python_version(),
+        BUILD: interpreter_build(),
+    }
 
 
 def measure_speeds(seconds: float) -> list[float]:
@@ -92,7 +96,6 @@ def observe_machine(settings: dict[str, Any], seconds: float) -> Iterator[None]:
     after = measure_speeds(seconds)
     settings[SPEED_BEFORE] = round(statistics.harmonic_mean(before), 1)
     settings[SPEED_AFTER] = round(statistics.harmonic_mean(after), 1)
-    settings[HIGHEST_SPEED] = round(max(before + after), 1)
     if total > total_before:
         settings[STEAL] = round(100 * (stolen - stolen_before) / (total - total_before), 1)
 

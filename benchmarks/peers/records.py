@@ -77,7 +77,18 @@ class Importer:
         self.records = 0
 
     def commands(self) -> dict[str, Handler]:
-        return {"cpu": cpu, "write": self._write, "read_pages": self._read_pages}
+        return {
+            "cpu": cpu,
+            "write_data": self._write_data,
+            "write": self._write,
+            "read_pages": self._read_pages,
+        }
+
+    async def _write_data(self) -> dict[str, int]:
+        """Store the records of the first page."""
+        while self.records < PAGE_RECORDS:
+            await self._add_batch(None)
+        return {"acknowledged": self.records}
 
     async def _write(self, in_flight: int, seconds: float) -> Round:
         return await run_round(self._add_batch, None, in_flight, seconds, items=BATCH_RECORDS)

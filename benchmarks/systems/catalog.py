@@ -5,15 +5,17 @@ from __future__ import annotations
 import shutil
 import subprocess
 import sys
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from importlib.util import find_spec
 from pathlib import Path
 
-from benchmarks.driver import InvalidRun, Program
+from benchmarks.driver import Program
 from benchmarks.load import IN_FLIGHT
-from benchmarks.process import UNTUNED
+from raftify.raft.config.secret import generate_secret
 
 _SOURCES = Path(__file__).parent
+_PYTHON = (sys.executable, "-m")
+_WITH_SECRET = ("env", f"RAFTIFY_SECRET={generate_secret()}", *_PYTHON)
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,80 +23,81 @@ class System:
     """A system with its settings.
 
     Attributes:
-        note: the work for one write, and the settings that differ from the defaults.
-        folder: the folder with the Go or Rust source code. `prepare` then sets the command.
+        client: the command of the client. Without it, the leader's process sends the requests.
+        folder: the folder with the Go or Rust source code. `program_of` then sets the command.
         package: an optional Python package that the program needs.
+        round_factor: a factor for the seconds of a round, because a round needs several requests.
+        needs_data: the command `write_data` must run before the first read.
+        skips_slow_disk: it is not measured on the slow disk, which keeps the run short.
     """
 
     title: str
-    note: str
-    program: Program
-    max_in_flight: int = IN_FLIGHT[-1]
+    program: Program = field(default_factory=Program)
+    client: tuple[str, ...] = ()
     folder: str = ""
     package: str = ""
+    members: int = 3
+    max_in_flight: int = IN_FLIGHT[-1]
+    round_factor: int = 1
+    needs_data: bool = False
+    skips_slow_disk: bool = False
 
 
-ETCD = System(
-    "etcd",
-    "Version 3.7 with default settings and without TLS. The Python client calls gRPC directly, "
-    "with one connection to the leader. A call is a put of 100 bytes. All locks use one lease.",
-    Program(options=UNTUNED, ports_per_node=2, writes_per_lock=2),
-    folder="etcd",
-)
 #: The libraries. Their state machines only count entries.
-SYSTEMS = {
-    "raftify": System(
-        "raftify",
-        "gRPC streams and LMDB. Default settings, including snapshots and log compaction, and the "
-        "event loop of asyncio. `apply` is a coroutine.",
-        Program(options=UNTUNED),
-    ),
-    "tuned": System(
-        "raftify, tuned", "With uvloop and `tune_interpreter`.", Program(), package="uvloop"
-    ),
-    "rocksdb": System(
-        "raftify with RocksDB",
-        "RocksDB instead of LMDB.",
-        Program(options={**UNTUNED, "storage": "rocksdb"}),
-        package="rocksdict",
-    ),
-    "hashicorp": System(
-        "hashicorp/raft",
-        "Version 1.7.3 with TCP and raft-wal 0.4.0, which flushes once for each batch of at most "
-        "64 entries. No snapshots. Not default: BatchApplyCh, and a LogCache of 4,096 entries.",
-        Program(),
-        folder="hashicorp",
-    ),
-    "hashicorp-1024": System(
-        "hashicorp/raft, batches of 1,024",
-        "As hashicorp/raft, with MaxAppendEntries=1024, the largest valid value.",
-        Program(options={"max_append_entries": 1024}),
-        folder="hashicorp",
-    ),
-    "dragonboat": System(
-        "dragonboat",
-        "Version 4 of December 2022 with TCP and Pebble, which flushes once for each batch. One "
-        "shard; dragonboat is designed for many. SyncPropose without deduplication. No snapshots. "
-        "Set: RTTMillisecond=50, HeartbeatRTT=2, ElectionRTT=20, CheckQuorum.",
-        Program(),
-        folder="dragonboat",
-    ),
+LIBRARIES = {
+    "raftify": System("`raft.propose`"),
+    "hashicorp": System("hashicorp/raft", folder="hashicorp"),
     "raftify-rs": System(
         "raftify for Rust",
-        "Version 0.1.82 with gRPC calls and LMDB. Set: election_tick=10, heartbeat_tick=3. It is "
-        "measured up to 64 in flight, because a round with 1,024 did not end within 45 s.",
-        Program(),
-        max_in_flight=64,
         folder="raftify-rs",
+        max_in_flight=64,  # a round with 1,024 did not end within 45 s
+        round_factor=8,
+        skips_slow_disk=True,
     ),
     "pysyncobj": System(
         "PySyncObj, not synced",
-        "TCP and a memory-mapped journal that is not synced. With its default timers, it sends a "
-        "batch every 0.1 s. Not default: the journal is on, and log compaction is off.",
-        Program([sys.executable, "-m", "benchmarks.systems.syncobj"]),
+        Program((*_PYTHON, "benchmarks.systems.syncobj")),
         package="pysyncobj",
+        round_factor=4,
+        skips_slow_disk=True,
     ),
 }
+SERVICE = System(
+    "`RaftServiceClient.propose`",
+    Program((*_WITH_SECRET, "benchmarks.node")),
+    client=(*_WITH_SECRET, "benchmarks.node"),
+    max_in_flight=64,
+)
+OBJECTS = System(
+    "`Client.call` (objects)",
+    Program((*_WITH_SECRET, "benchmarks.peers.clients", "node")),
+    client=(*_WITH_SECRET, "benchmarks.peers.clients", "client"),
+    max_in_flight=64,
+    needs_data=True,
+)
+ETCD = System(
+    "etcd",
+    Program(ports_per_node=2),
+    client=(*_PYTHON, "benchmarks.peers.clients", "etcd-client"),
+    folder="etcd",
+    max_in_flight=64,
+    needs_data=True,
+)
+SQLITE = System(
+    "SQLite",
+    Program((*_PYTHON, "benchmarks.peers.records", "sqlite")),
+    package="pydantic",
+    members=1,
+    max_in_flight=1,
+    round_factor=2,
+    needs_data=True,
+)
+RECORDS = replace(
+    SQLITE,
+    title="raftify",
+    program=Program((*_WITH_SECRET, "benchmarks.peers.records", "node")),
+    client=(*_WITH_SECRET, "benchmarks.peers.records", "client"),
+)
 
 
 def from_checkout(directory: Path) -> System:
@@ -103,32 +106,31 @@ def from_checkout(directory: Path) -> System:
         f"import runpy, sys; sys.path.insert(0, {str(directory)!r}); import raftify; "
         "sys.path.append(sys.path.pop(0)); runpy.run_module('benchmarks.node', run_name='__main__')"
     )
-    program = Program([sys.executable, "-c", start], UNTUNED)
-    return System(f"raftify in {directory.name}", "Another checkout, with LMDB.", program)
+    program = Program((sys.executable, "-c", start))
+    return System(f"`raft.propose` in {directory.name}", program)
 
 
 class Unavailable(Exception):
     """A system cannot run on this machine."""
 
 
-def prepare(system: System, directory: Path) -> System:
-    """Return the system with its command. Build its program in `directory` if it is missing.
+def program_of(system: System, directory: Path) -> Program:
+    """Return the program of a system. Build it in `directory` if it is missing.
 
     Raises:
-        Unavailable: a compiler or a package is missing.
-        InvalidRun: the build has failed.
+        Unavailable: a compiler or a package is missing, or the build has failed.
     """
     if system.package and find_spec(system.package) is None:
         raise Unavailable(f"the package {system.package} is not installed")
     if not system.folder:
-        return system
+        return system.program
     executable = directory / system.folder
     if not executable.exists():
         try:
             build(_SOURCES / system.folder, executable)
         except subprocess.CalledProcessError as error:
-            raise InvalidRun(f"the build has failed: {error}") from error
-    return replace(system, program=replace(system.program, command=[str(executable)]))
+            raise Unavailable(f"the build has failed: {error}") from error
+    return replace(system.program, command=(str(executable),))
 
 
 def build(source: Path, executable: Path) -> None:

@@ -1,35 +1,53 @@
-"""Measure a rolling upgrade, a `for_each`, and the costs of an index. Needs Linux."""
+"""Measure how long writes pause while a new release converts each record and builds an index."""
 
 from __future__ import annotations
 
+import argparse
+import asyncio
 import sys
+from pathlib import Path
 
-from benchmarks.run import Run, create_parser
-from benchmarks.upgrades.cluster import measure_cluster
-from benchmarks.upgrades.store import measure_store
+from benchmarks.driver import RESULTS, Cluster, InvalidRun, Program
+from benchmarks.upgrades.node import TIMEOUT
+
+_OLD = Program((sys.executable, "-m", "benchmarks.upgrades.node", "old"))
+_NEW = Program((sys.executable, "-m", "benchmarks.upgrades.node", "new"))
 
 
-async def measure(run: Run) -> None:
-    arguments = run.arguments
-    records = 200 if arguments.quick else arguments.records
-    run.results.settings["flush_ms"] = arguments.flush_ms
-    run.results.settings["kill_every"] = arguments.kill_every or "never"
-    run.results.settings["sweep_seconds"] = arguments.sweep_seconds or "no limit"
-    if "cluster" in arguments.only:
-        with run.part("cluster"):
-            await measure_cluster(run, records)
-    if "store" in arguments.only:
-        with run.part("store"):
-            measure_store(run, sorted({min(10_000, records), records}))
+async def measure_pause(records: int, directory: Path) -> float:
+    """Upgrade three members while a client writes. Return the seconds of the slowest write."""
+    async with Cluster.open(_OLD, directory) as cluster:
+        cluster.allows_elections = True
+        client = await cluster.start_client()
+        await client.call("fill", records, timeout=TIMEOUT)
+        await cluster.find_leader()
+        writing = asyncio.create_task(client.call("write_until_end", records, timeout=TIMEOUT))
+        cluster.program = _NEW
+        for index in sorted(cluster.nodes, key=lambda index: index == cluster.leader_index):
+            await cluster.nodes.pop(index).quit(timeout=TIMEOUT)
+            node = await cluster.start(index)
+            if index != cluster.leader_index:
+                await node.call("ready", timeout=TIMEOUT)
+        # A read of the new release returns when the upgrade has ended.
+        for node in cluster.nodes.values():
+            if not await node.call("is_converted", records, timeout=TIMEOUT):
+                raise InvalidRun("a member lacks converted records")
+        await client.call("end")
+        cluster.acknowledged, slowest = await writing
+    return float(slowest)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.upgrades", description=__doc__)
+    parser.add_argument("--records", type=int, default=100_000, help="default: %(default)s")
+    parser.add_argument(
+        "--dir", type=Path, default=RESULTS, help="for the data (default: bench-results)"
+    )
+    arguments = parser.parse_args()
+    arguments.dir.mkdir(parents=True, exist_ok=True)
+    seconds = asyncio.run(measure_pause(arguments.records, arguments.dir.resolve()))
+    print(f"{arguments.records:,} records: writes paused for {seconds:.1f} s")
 
 
 if __name__ == "__main__":
-    parser = create_parser("upgrades", __doc__, ["cluster", "store"], seconds=1, storage=False)
-    add = parser.add_argument
-    add("--records", type=int, default=100_000, help="default: %(default)s")
-    add("--flush-ms", type=int, default=0, help="add this delay to each flush of the members")
-    add("--kill-every", type=float, metavar="SECONDS", help="kill the leader during the upgrade")
-    add("--sweep-seconds", type=float, help="cancel the `for_each` after this time")
-    add("--only-upgrade", action="store_true", help="run no `for_each` on the cluster")
-    parser.set_defaults(rounds=1)
-    sys.exit(Run(parser).main(measure))
+    main()

@@ -1,5 +1,4 @@
 """A replicated matching engine: limit and market orders with price-time priority.
 
 `python -m examples.matchengine --help` runs a node. `client.MatchClient` is a client.
-`python -m benchmarks.engine.__main__` runs the benchmark.
 """

@@ -75,8 +75,7 @@ def is_wall_clock_replaced() -> bool:
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a new event loop, for `asyncio.Runner(loop_factory=raftify.new_event_loop)`.
 
-    With uvloop (`pip install 'raftify-py[fast]'`), a node handles more writes per second; `make
-    bench` measures it.
+    With uvloop (`pip install 'raftify-py[fast]'`), a node handles more writes per second.
     """
     try:
         import uvloop  # noqa: PLC0415 - optional dependency

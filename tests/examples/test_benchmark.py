@@ -1,15 +1,17 @@
-"""A short run of the benchmark, and the memory of a large state."""
+"""Short runs of the benchmarks, and the publication of their figures."""
 
 from __future__ import annotations
 
-import importlib.util
-import json
+import shutil
+from collections import Counter
 from pathlib import Path
 
 import pytest
 
-from benchmarks import records
-from benchmarks.driver import RATE
+from benchmarks.driver import FOLLOWER_CPU, LEADER_CPU, P50, P99, RATE
+from benchmarks.peers import report
+from benchmarks.peers.machine import describe_machine
+from benchmarks.peers.report import Report, Sample
 from benchmarks.process import ELECTION_TICK_VARIABLE
 from tests.support.programs import names_in, needs_proc, processes_of, program
 
@@ -20,40 +22,68 @@ def stable_leader(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(ELECTION_TICK_VARIABLE, "50")
 
 
+@pytest.mark.slow
 @pytest.mark.real
 @pytest.mark.timeout(120)
 @needs_proc
 @pytest.mark.usefixtures("stable_leader")
-async def test_a_quick_run_writes_the_results(tmp_path: Path) -> None:
-    async with program("-m", "benchmarks.cluster", "--quick", "--results", str(tmp_path)) as bench:
+async def test_the_comparison_skips_missing_peers_and_measures_both_layers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The compilers of the peers are not on this path.
+    tools = tmp_path / "tools"
+    tools.mkdir()
+    (tools / "env").symlink_to("/usr/bin/env")
+    monkeypatch.setenv("PATH", str(tools))
+    async with program(
+        "-m", "benchmarks.peers", "--rounds", "1", "--seconds", "0.02", "--systems", "raftify",
+        "--results", str(tmp_path / "results"), "--build-dir", str(tmp_path / "build"),
+    ) as bench:  # fmt: skip
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
-    results = json.loads((tmp_path / "cluster.json").read_text())
-    assert [len(table["rows"]) for table in results["tables"].values()] == [8, 3, 4, 3, 3, 4]
-    assert all(row[RATE][0] > 0 for row in results["tables"]["Writes"]["rows"].values())
-    assert results["settings"]["raftify-py"] != "not installed"
-    assert "| local, 1,024 in flight |" in (tmp_path / "cluster.md").read_text()
-    has_matplotlib = importlib.util.find_spec("matplotlib") is not None
-    plot = ["cluster.png"] if has_matplotlib else []
-    assert names_in(tmp_path) == ["cluster.json", "cluster.md", *plot]
+    (name,) = names_in(tmp_path / "results")
+    results = Report.read(tmp_path / "results" / name)
+    assert Counter(sample.load for sample in results.samples) == {
+        report.WRITE: 3,
+        report.READ: 3,
+        report.CLIENT_WRITE: 4,
+        report.CLIENT_READ: 2,
+        report.IMPORT: 2,
+        report.PAGES: 2,
+    }
+    assert all(sample.values[RATE] > 0 for sample in results.samples)
+    assert any("etcd" in objection for objection in results.objections)
     assert processes_of(tmp_path) == []
 
 
-@pytest.mark.release
+@pytest.mark.slow
 @pytest.mark.real
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(120)
 @needs_proc
-async def test_a_million_records_need_little_memory_and_pause_no_write(tmp_path: Path) -> None:
-    """The limits allow for a loaded machine. With the state in memory, it took 875 MiB and 9 s."""
-    arguments = ("--only", "records", "--records", "1000000", "--results", str(tmp_path))
-    async with program("-m", "benchmarks.records", "--seconds", "0.01", *arguments) as bench:
+async def test_the_pause_of_an_upgrade_is_measured(tmp_path: Path) -> None:
+    arguments = ("--records", "200", "--dir", str(tmp_path))
+    async with program("-m", "benchmarks.upgrades", *arguments) as bench:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
-    table, _ = json.loads((tmp_path / "records.json").read_text())["tables"].values()
-    rows = table["rows"]
-    assert max(row[records.MEMORY][0] for row in rows.values()) < 300
-    assert rows["clean start"][records.SECONDS] < rows["start after a crash"][records.SECONDS]
-    for step in ("a snapshot on each member", "join with an empty disk"):
-        # A write that waits for one of three snapshots takes a third of the step. A busy machine
-        # prolongs both the step and the other writes.
-        assert rows[step][records.SLOWEST][0] < max(2, rows[step][records.SECONDS][0] / 8)
+    assert b"200 records: writes paused" in output
+    assert names_in(tmp_path) == []
+    assert processes_of(tmp_path) == []
+
+
+def test_the_pages_get_the_medians_of_a_run_without_objections(tmp_path: Path) -> None:
+    pages = [Path(shutil.copy(path, tmp_path)) for path in report.DOCUMENTS]
+    names = (RATE, P50, P99, LEADER_CPU, FOLLOWER_CPU)
+    results = Report(
+        describe_machine() | {"rounds": 3, "seconds": 1, report.FLUSH: 0.1},
+        [Sample(report.WRITE, "ours", 1, dict.fromkeys(names, n)) for n in (9000.0, 1.0, 2000.0)],
+        objections=["the machine was busy"],
+    )
+    row = f"| {report.WRITE} | ours | 2,000 |"
+    with pytest.raises(SystemExit):
+        results.publish(pages)
+    assert not any(row in page.read_text(encoding="utf-8") for page in pages)
+
+    results.objections.clear()
+    results.publish(pages)
+    results.publish(pages)
+    assert [page.read_text(encoding="utf-8").count(row) for page in pages] == [1, 1]

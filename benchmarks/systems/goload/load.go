@@ -27,7 +27,6 @@ type Setup struct {
 	Index     int
 	Addresses []string
 	Directory string
-	Options   map[string]int
 }
 
 // State is the result of the command "state".

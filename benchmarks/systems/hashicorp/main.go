@@ -37,9 +37,6 @@ func main() {
 	config.Logger = logger
 	config.BatchApplyCh = true
 	config.SnapshotThreshold = math.MaxUint64
-	if limit, found := setup.Options["max_append_entries"]; found {
-		config.MaxAppendEntries = limit
-	}
 	writes := &counter{}
 	node, err := raft.NewRaft(config, writes, cache, store, raft.NewDiscardSnapshotStore(), transport)
 	goload.Check(err)

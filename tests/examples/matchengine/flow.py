@@ -1,4 +1,4 @@
-"""Random orders for the benchmark and the tests. The same seed gives the same orders."""
+"""Random orders for the tests. The same seed gives the same orders."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ MID_PRICE = 40_000 * 100
 SPREAD = 200
 
 
-def order_flow(seed: int, prefix: str = "o") -> Iterator[Command]:
-    """Yield an infinite sequence of commands. Order ids start with `prefix`.
+def order_flow(seed: int) -> Iterator[Command]:
+    """Yield an infinite sequence of commands.
 
     Of ten commands, six are limit orders, one is a market order, and three are cancellations. A
     cancellation selects one of the last hundred orders, which may be completed already.
@@ -27,10 +27,10 @@ def order_flow(seed: int, prefix: str = "o") -> Iterator[Command]:
     while True:
         choice = random.randrange(10)
         if choice < 3 and number:
-            yield CancelOrder(f"{prefix}-{random.randint(max(1, number - 99), number)}")
+            yield CancelOrder(f"o-{random.randint(max(1, number - 99), number)}")
             continue
         number += 1
-        yield _order(random, f"{prefix}-{number}", Kind.MARKET if choice == 3 else Kind.LIMIT)
+        yield _order(random, f"o-{number}", Kind.MARKET if choice == 3 else Kind.LIMIT)
 
 
 def _order(random: Random, order_id: str, kind: Kind) -> PlaceOrder:

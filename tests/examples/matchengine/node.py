@@ -1,10 +1,9 @@
-"""A node for the benchmark, in its own process. The parent sends commands through a pipe."""
+"""A node of the engine, in its own process. The parent sends commands through a pipe."""
 
 from __future__ import annotations
 
 import zlib
 
-from benchmarks.engine.load import Load, run_load
 from examples.matchengine.machine import MatchMachine
 from examples.support.children import serve_commands
 from examples.support.process_cluster import STEP_TIMEOUT_SECONDS, run_node
@@ -13,8 +12,7 @@ from raftify import Config, Raft, RaftConfig
 
 async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
     # Without log entries before the snapshot, a node that was down always receives the snapshot.
-    # The election timeout of 5 to 10 s prevents elections on a busy machine, which would spoil the
-    # measurement.
+    # The election timeout of 5 to 10 s prevents elections on a busy machine.
     config = Config(snapshot_keep_entries=0, raft_config=RaftConfig(election_tick=50))
     async with Raft.open(
         MatchMachine(), address=raft_addr, cluster=cluster, data_dir=log_dir, config=config
@@ -27,11 +25,7 @@ async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
             return {
                 **raft.inspect().as_dict(),
                 "orders": engine.sequence,
-                "trades": engine.trades.last,
             }
-
-        async def load(*fields: int) -> list[float]:
-            return list(await run_load(raft.propose_many, Load(*fields)))
 
         async def checksum() -> int:
             """Return the checksum of the whole state. It blocks the event loop for a while."""
@@ -40,9 +34,7 @@ async def run(raft_addr: str, cluster: str, log_dir: str) -> None:
         async def snapshot() -> int:
             return await raft.make_snapshot()
 
-        await serve_commands(
-            {"state": state, "load": load, "checksum": checksum, "snapshot": snapshot}
-        )
+        await serve_commands({"state": state, "checksum": checksum, "snapshot": snapshot})
 
 
 if __name__ == "__main__":

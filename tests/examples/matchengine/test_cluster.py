@@ -1,4 +1,4 @@
-"""The matching engine with real processes: the client, snapshots and the benchmark."""
+"""The matching engine with real processes: the client, snapshots and errors at the start."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from examples.matchengine.client import MatchClient
 from examples.matchengine.engine.amounts import SCALE
 from examples.matchengine.engine.orders import CancelOrder, Command
 from examples.matchengine.engine.results import Cancelled, Placed, Rejected, Result
-from tests.examples.matchengine.flow import order_flow
 from examples.matchengine.machine import MatchMachine
 from examples.support.children import Children
 from examples.support.process_cluster import ProcessCluster, leader_of
 from raftify.errors import NoLeader, OutcomeUnknown, RaftifyError
+from tests.examples.matchengine.flow import order_flow
 from tests.examples.matchengine.orders import buy, sell
 from tests.support.ports import free_ports
-from tests.support.programs import names_in, program
+from tests.support.programs import program
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(180)]
 
@@ -120,17 +120,6 @@ async def test_a_restarted_node_receives_a_snapshot_with_the_same_state(tmp_path
         checksums = {await child.call("checksum") for child in cluster.running.values()}
         assert checksums == {zlib.crc32(machine.snapshot())}
         await cluster.quit()
-
-
-async def test_a_quick_benchmark(tmp_path: Path) -> None:
-    async with program(
-        "-m", "benchmarks.engine.__main__", "--quick", "--dir", str(tmp_path)
-    ) as bench:
-        output, _ = await bench.communicate()
-    assert bench.returncode == 0, output.decode()
-    assert b"All nodes have the same state" in output
-    assert b"| client, batches of 100, 8 in flight |" in output
-    assert names_in(tmp_path) == []
 
 
 async def test_startup_errors_are_reported_in_one_line(tmp_path: Path) -> None:

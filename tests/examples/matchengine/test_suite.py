@@ -5,10 +5,10 @@ from __future__ import annotations
 import itertools
 from collections.abc import Sequence
 
-from tests.examples.matchengine.flow import order_flow
 from examples.matchengine.machine import MatchMachine
 from examples.matchengine.queries import encode_query
 from raftify.testing import StateMachineSuite
+from tests.examples.matchengine.flow import order_flow
 
 
 class TestMatchMachine(StateMachineSuite):

@@ -1,11 +1,8 @@
-"""A node or a client for `benchmarks.records`."""
+"""A node or a client for test_large_state.py."""
 
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass
-from datetime import UTC, datetime
-from decimal import Decimal
 from random import randrange
 from time import perf_counter
 
@@ -13,21 +10,10 @@ from benchmarks.process import Setup, run_process, serve
 from raftify import Client, Config, Node, State, Table, command
 
 _BATCH = 10_000
-_INVOICE_BATCH = 2500
-
-
-@dataclass
-class Invoice:
-    customer: str
-    total: Decimal
-    issued: datetime
-    lines: list[dict[str, int]]
-    note: str
 
 
 class Archive(State):
     documents: Table[int, bytes]
-    invoices: Table[int, Invoice]
     writes: int = 0
 
     @command(time_limit=60)
@@ -35,14 +21,6 @@ class Archive(State):
         documents = self.documents
         for number in range(start, stop):
             documents[number] = b"%0100d" % number
-
-    @command(time_limit=60)
-    def add_invoices(self, start: int, stop: int) -> None:
-        for number in range(start, stop):
-            issued = datetime.fromtimestamp(1_800_000_000 + number, UTC)
-            lines = [{"item": number % 997, "count": 1}, {"item": number % 991, "count": 2}]
-            total = Decimal(number % 10_000).scaleb(-2)
-            self.invoices[number] = Invoice(f"c{number % 5000}", total, issued, lines, "n" * 200)
 
     @command
     def write(self, number: int) -> None:
@@ -71,7 +49,6 @@ async def run_node(setup: Setup) -> None:
         address=setup.addresses[setup.index],
         cluster=setup.addresses,
         data_dir=setup.directory,
-        config=Config(**setup.options),
     ) as node:
         await serve(lambda _: node.call(Archive.write, 0), state, count, snapshot)
 
@@ -87,10 +64,6 @@ async def run_client(setup: Setup) -> None:
                 await client.call(Archive.fill, start, min(start + _BATCH, records))
 
         await asyncio.gather(send(), send())
-
-    async def add_invoices(records: int) -> None:
-        for start in range(0, records, _INVOICE_BATCH):
-            await client.call(Archive.add_invoices, start, min(start + _INVOICE_BATCH, records))
 
     async def write_until_end(records: int) -> tuple[int, float]:
         """Change one record at a time. Return the number of calls, and the slowest in seconds."""
@@ -110,7 +83,7 @@ async def run_client(setup: Setup) -> None:
 
     config = Config(proposal_timeout=120)
     async with Client(Archive, cluster=setup.addresses, config=config) as client:
-        commands = fill, add_invoices, write_until_end, end, clear
+        commands = fill, write_until_end, end, clear
         await serve(lambda _: client.call(Archive.write, 0), *commands)
 
 
