@@ -1,4 +1,4 @@
-# Three nodes on one machine, for development. See docs/guides/operations/containers.md.
+# Three nodes on one machine, for development. See docs/operations/containers.md.
 name: raftify
 
 x-node: &node

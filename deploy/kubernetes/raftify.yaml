@@ -1,4 +1,4 @@
-# Three nodes. docs/guides/operations/containers.md describes the image and the secret.
+# Three nodes. docs/operations/containers.md describes the image and the secret.
 apiVersion: v1
 kind: Service
 metadata:
@@ -135,7 +135,7 @@ spec:
           # No CPU limit: a throttled leader causes elections.
           resources:
             requests: {cpu: 500m, memory: 1Gi}
-            # The need depends on the class and its clients; see docs/explanation/memory.md.
+            # The need depends on the class and its clients; see docs/reference/limits.md.
             limits: {memory: 4Gi}
           securityContext:
             allowPrivilegeEscalation: false

@@ -130,7 +130,7 @@ def add_connection(parser: argparse.ArgumentParser, *, timeout: float) -> None:
     )
     tls = parser.add_argument_group(
         "secret or certificates",
-        "for clusters that use them; see docs/guides/operations/security.md",
+        "for clusters that use them; see docs/operations/security.md",
     )
     add_secret_file(tls)
     tls.add_argument(

@@ -1,7 +1,7 @@
 """RaftCore, the state of one Raft node and the transitions between its roles.
 
 The handlers of the messages are functions in other modules. RaftCore receives them in tables
-(docs/decisions/0001-core-handler-tables.md).
+(docs/internals/decisions-raft.md).
 """
 
 from __future__ import annotations

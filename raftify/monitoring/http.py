@@ -27,7 +27,7 @@ async def serve_http(
 
     Enter it before the block of the node, so that it also responds during the start. The port has
     no TLS and no authentication. Cancelling the block closes it. See
-    docs/guides/operations/monitoring.md.
+    docs/operations/monitoring.md.
 
     Args:
         node: a `Raft`, a `Node` or the result of `serve`.

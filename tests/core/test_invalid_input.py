@@ -1,6 +1,6 @@
 """Invalid input from peers, storage and callers.
 
-docs/internals/evidence/invalid-input.md lists the outcomes.
+docs/internals/testing.md lists the outcomes.
 
 `rejects` expects a typed error, an unchanged state, and a node that still works.
 """

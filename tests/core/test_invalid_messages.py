@@ -1,6 +1,6 @@
 """Invalid appends, snapshots and snapshot requests. Each is rejected before it changes anything.
 
-docs/internals/evidence/invalid-input.md lists the outcomes.
+docs/internals/testing.md lists the outcomes.
 """
 
 from __future__ import annotations

@@ -135,7 +135,7 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
 @pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
     """With two addresses, the node waits for the other one."""
-    page = (TOP / "docs/guides/programs/embedding.md").read_text(encoding="utf-8")
+    page = (TOP / "docs/programs/embedding.md").read_text(encoding="utf-8")
     (tmp_path / "server.py").write_text(SNIPPET.findall(page)[0][1], encoding="utf-8")
     cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
     arguments = "server.py", "data", cluster[0], ",".join(cluster)

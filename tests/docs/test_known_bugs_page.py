@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-TEXT = (ROOT / "docs/internals/evidence/known-bugs.md").read_text()
+TEXT = (ROOT / "docs/internals/known-bugs.md").read_text()
 
 
 def test_all_listed_tests_exist() -> None:

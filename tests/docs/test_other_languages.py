@@ -21,7 +21,7 @@ from raftify.raft.wire.raft_service_pb2 import ProposeArgs
 from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.ports import free_address
 
-PAGE = (TOP / "docs/guides/state-machines/other-languages.md").read_text(encoding="utf-8")
+PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
 
 
 def run_without_raftify(arguments: str, folder: Path) -> str:

@@ -91,7 +91,7 @@ def messages(node: ast.AST) -> Iterator[str]:
 
 
 def test_the_list_of_messages_quotes_real_messages() -> None:
-    page = (ROOT / "docs/reference/operations/messages.md").read_text()
+    page = (ROOT / "docs/operations/troubleshooting.md").read_text()
     items = re.findall(r"(?m)^- (`[^`]+`(?:,\s+`[^`]+`)*):", page)
     assert len(items) == page.count("\n- ")
     quoted = re.findall(r"`([^`]+)`", " ".join(items))
@@ -135,7 +135,7 @@ def test_install_commands_use_the_checkout_and_existing_extras() -> None:
     """raftify is not on PyPI yet."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = set(project["optional-dependencies"])
-    listed = re.findall(r"(?m)^\| `(\w+)`", (ROOT / "docs/guides/installation.md").read_text())
+    listed = re.findall(r"(?m)^\| `(\w+)`", (ROOT / "docs/installation.md").read_text())
     assert set(listed) == extras - {"bench", "dev", "docs", "fuzz"}
     for page in PAGES:
         text = page.read_text()

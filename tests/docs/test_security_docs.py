@@ -23,8 +23,8 @@ from tests.support.pages import DOCS
 from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
-GUIDE = DOCS / "guides/operations/certificates.md"
-REFERENCE = DOCS / "reference/operations/security.md"
+GUIDE = DOCS / "operations/security.md"
+REFERENCE = DOCS / "operations/security.md"
 
 
 @pytest.fixture(autouse=True)

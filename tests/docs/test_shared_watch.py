@@ -25,7 +25,7 @@ BROWSERS = MAX_STREAMS_PER_MEMBER + 50
 def load_guide() -> Any:
     """Return one module with the code of the page."""
     module = sys.modules["guide_for_events"] = ModuleType("guide_for_events")
-    page = (DOCS / "guides/programs/server-sent-events.md").read_text(encoding="utf-8")
+    page = (DOCS / "objects/watch.md").read_text(encoding="utf-8")
     for _, code in SNIPPET.findall(page):
         joined = code.replace("from seats import Seats", "")
         exec(compile(joined, "server-sent-events.md", "exec", dont_inherit=True), vars(module))

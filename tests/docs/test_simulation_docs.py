@@ -1,4 +1,4 @@
-"""The example of docs/guides/state-machines/simulation.md finds the described defects."""
+"""The example of docs/state-machines/testing.md finds the described defects."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from raftify.testing.simulation import InvariantFailure
 
-PAGE = Path(__file__).resolve().parents[2] / "docs/guides/state-machines/simulation.md"
+PAGE = Path(__file__).resolve().parents[2] / "docs/state-machines/testing.md"
 
 
 def snippets() -> list[str]:

@@ -131,7 +131,7 @@ def _revoke(arguments: argparse.Namespace, _decoders: Decoders) -> None:
     if any(map(is_from_secret, issued)) or _default_secrets(arguments.dir):
         raise ConfigError(
             "a certificate from a secret cannot be revoked, because the nodes have no revocation "
-            "list: change the secret; see docs/guides/operations/security.md"
+            "list: change the secret; see docs/operations/security.md"
         )
     authority = _authority()(arguments.dir)
     for name in arguments.names:

@@ -260,7 +260,7 @@ def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
         if (path / CONFLICT_FILE).exists() and not arguments.force:
             raise Rejected(
                 f"{path} can have the only copy of some writes: see 'Contradicting logs' in "
-                "docs/guides/operations/recovery.md, and then add --force"
+                "docs/operations/recovery.md, and then add --force"
             )
         if sys.platform == "win32":  # Windows cannot rename a directory with an open file
             lock.release()

@@ -185,7 +185,7 @@ class RaftLog:
                 "The disk of another member was probably restored from an old copy. KEEP THE DATA "
                 "OF THIS NODE: it can contain acknowledged writes that the other members have "
                 "lost. Copy its log directory, and continue as described under 'Contradicting "
-                "logs' in docs/guides/operations/recovery.md"
+                "logs' in docs/operations/recovery.md"
             )
 
     # -- appending --------------------------------------------------------------------------

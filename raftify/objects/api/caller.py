@@ -433,7 +433,7 @@ class StateCaller(Generic[S]):
             Overloaded: during the iteration. Each member has 200 watches of this client, or too
                 many of all clients, or has had no room for its responses for several seconds.
                 To serve many browsers, share one watch; see
-                docs/guides/programs/server-sent-events.md.
+                docs/objects/watch.md.
         """
         low, high = watched_keys(
             self._definition, table, key=key, prefix=prefix, start=start, stop=stop

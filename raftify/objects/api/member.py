@@ -249,7 +249,7 @@ class MemberService:
                 await asyncio.sleep(_ADVICE_INTERVAL)
             self._logger.warning(
                 "%s runs on threads, so a bug in it can stop several members. %s; see "
-                "docs/guides/programs/bugs.md. Later starts do not log this",
+                "docs/objects/debugging.md. Later starts do not log this",
                 self._definition.name, _ISOLATION_ADVICE,
             )  # fmt: skip
 

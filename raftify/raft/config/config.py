@@ -99,7 +99,7 @@ class Config:
             secrets, a program uses the first one and accepts all from other programs, so that the
             secret can be changed without downtime. If `secret`, `tls` and `insecure` are not set,
             nodes and clients take the secret from the variable RAFTIFY_SECRET, or from the file
-            that RAFTIFY_SECRET_FILE names. See docs/guides/operations/security.md.
+            that RAFTIFY_SECRET_FILE names. See docs/operations/security.md.
         tls: certificate files for all connections, instead of a secret. With a secret, the
             constructor sets `tls` to an object that stands for certificates from that secret.
         insecure: allow a node to use an address outside loopback without a secret or client
@@ -167,7 +167,7 @@ class Config:
         max_snapshot_bytes: maximum size of a snapshot that this node accepts from another one.
         bootstrap_from_snapshot: disaster recovery: create a new cluster with this node as its only
             member, from a snapshot of an old cluster (a file, or a directory that contains one).
-            See docs/guides/operations/recovery.md.
+            See docs/operations/recovery.md.
         learner_max_lag: a learner that lacks more committed entries than this cannot become a
             voter, except by force, because commits could have to wait for it.
         max_proposal_bytes: maximum size of a proposal. Larger ones fail with ProposalTooLarge. To
@@ -183,12 +183,12 @@ class Config:
             `max_proposal_bytes` by 1 MiB, so that the leader can send each proposal, and should be
             the same on all nodes and clients. Larger messages between nodes are split. Every caller
             that can reach the port can send messages of this size, and each one blocks the event
-            loop for about 3 ms per MiB. See docs/reference/operations/limits.md.
+            loop for about 3 ms per MiB. See docs/reference/limits.md.
         max_connections: maximum number of open connections, including those of peers. 0: derived
             from the limit of open files of the process.
         max_client_calls: maximum number of concurrent calls of one role and kind. Further calls
             fail with Overloaded. Calls of members are not limited, so that clients cannot stop the
-            replication. See docs/reference/operations/limits.md.
+            replication. See docs/reference/limits.md.
         spread_reads: if True, a client sends its linearizable reads to a random member instead of
             the leader. If that member is slow or fails, the leader answers.
 

@@ -112,12 +112,12 @@ def check_protected(config: Config, addresses: Iterable[str]) -> str:
     cause = "without a secret" if config.tls is None else "with require_client_cert off"
     risk = f"{cause}, anyone who reaches {exposed} can read, write and administer the cluster"
     if config.insecure:
-        return f"insecure: {risk}. See docs/guides/operations/security.md"
+        return f"insecure: {risk}. See docs/operations/security.md"
     advice = _ADVICE if config.tls is None else "Turn require_client_cert on"
     raise ConfigError(
         f"the node does not start: {risk}. {advice}. If you trust the whole network, pass "
         f"insecure=True or --insecure, or run `export {INSECURE_VARIABLE}=1`. See "
-        "docs/guides/operations/security.md"
+        "docs/operations/security.md"
     )
 
 

@@ -38,7 +38,7 @@ HOLDER_NAME: Final = f"holder.secret.{DOMAIN}"
 #: The warning for an administrator who blocks a machine in a cluster with a secret.
 BLOCK_WARNING: Final = (
     "a blocked machine keeps all rights while it has the secret: only a new secret excludes it. "
-    "See docs/guides/operations/security.md"
+    "See docs/operations/security.md"
 )
 _RANDOM_BYTES: Final = 32
 _CHECKSUM_BYTES: Final = 3

@@ -70,7 +70,7 @@ class TlsConfig:
 
     The other settings are for certificates of your own authority. Both sides of a connection show a
     certificate and verify the other one with `ca_cert`. The DNS names in a certificate decide its
-    role; see docs/reference/operations/security.md. The certificate of a node must also contain
+    role; see docs/operations/security.md. The certificate of a node must also contain
     the host name or IP address at which it is called, unless `server_name_override` is set.
 
     The files can be replaced while the program runs; new connections use the new ones. `Config`
@@ -175,7 +175,7 @@ class TlsConfig:
             return ""
         return (
             f"the settings do not separate roles: {problem}. "
-            "See docs/reference/operations/security.md"
+            "See docs/operations/security.md"
         )
 
     def _overlap(self) -> str:

@@ -7,7 +7,7 @@ Provisional: a minor release can change this module.
     report = run_seed(seed=7)
 
 `python -m raftify.testing.fault_injection --seeds 100` executes many seeds.
-docs/internals/fault-runs.md describes how to test another state machine, and how to add clients,
+docs/internals/testing.md describes how to test another state machine, and how to add clients,
 faults and checks.
 """
 

@@ -14,7 +14,7 @@ Example:
         call.ok(await client.get("x"))
     check(recorder.history(), KeyValue()).assert_linearizable()
 
-See docs/guides/state-machines/linearizability.md.
+See docs/state-machines/testing.md.
 """
 
 from raftify.testing.history.diagram import save_html

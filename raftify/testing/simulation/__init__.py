@@ -1,6 +1,6 @@
 """Deterministic simulation of a cluster in virtual time.
 
-See docs/guides/state-machines/simulation.md.
+See docs/state-machines/testing.md.
 
 Provisional: a minor release can change this module.
 """

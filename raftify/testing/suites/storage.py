@@ -6,7 +6,7 @@
 
 Run the class with pytest. Use `StorageSuite` for a storage in memory, `DurableStorageSuite` for one
 whose data can be reopened in the same process, and `CrashSafeStorageSuite` for one on disk. See
-docs/guides/extending/storage.md.
+docs/state-machines/extending.md.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""docs/internals/evidence/raft-paper.md lists all tests of the paper, and only existing tests."""
+"""docs/internals/raft-paper.md lists all tests of the paper, and only existing tests."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 
 CORE = Path(__file__).parent
 ROOT = CORE.parents[2]
-PAGE = ROOT / "docs/internals/evidence/raft-paper.md"
+PAGE = ROOT / "docs/internals/raft-paper.md"
 _NAMED = re.compile(r"`([\w/]+\.py)::(test_\w+)`")
 
 

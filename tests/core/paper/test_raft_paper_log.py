@@ -1,6 +1,6 @@
 """Further statements of sections 5.3, 5.4, 5.5, 7 and 8 of the Raft paper.
 
-docs/internals/evidence/raft-paper.md lists all statements with their tests.
+docs/internals/raft-paper.md lists all statements with their tests.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Section 6 of the extended Raft paper, and the thesis on membership, transfers and clients.
 
-docs/internals/evidence/raft-paper.md lists all statements with their tests. Nodes use the
+docs/internals/raft-paper.md lists all statements with their tests. Nodes use the
 configuration that they have applied, not the latest one in their log (docs/decisions/0002).
 """
 

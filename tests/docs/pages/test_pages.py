@@ -13,7 +13,7 @@ from tests.support.pages import DOCS
 from tests.support.ports import free_ports
 
 #: Only the test of the runbooks has their machines.
-RUNBOOKS = [page for page in PAGES if page.parent == DOCS / "guides/runbooks"]
+RUNBOOKS = [page for page in PAGES if page.parent == DOCS / "runbooks"]
 #: Replacements for the commands that need other machines, or a package index.
 MACHINES = """
 ssh() { mkdir -p ~/$1; (HOME=~/$1; cd; shift; unset "${!RAFTIFY_@}"; eval "$*"); }

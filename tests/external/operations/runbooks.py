@@ -9,8 +9,8 @@ from tests.external.operations.machines import ROOT
 from tests.support.pages import is_shown
 from tests.support.programs import without_fork_notices
 
-RUNBOOKS = ROOT / "docs/guides/runbooks"
-DEPLOYMENT = ROOT / "docs/guides/operations/deployment.md"
+RUNBOOKS = ROOT / "docs/runbooks"
+DEPLOYMENT = ROOT / "docs/operations/deployment.md"
 
 _BLOCK = re.compile(r"(?ms)^```(sh|console)\n(.*?)^```$")
 _STEP = re.compile(r"(?m)^(?:\$ )?(\./step ([\w-]+) (\d+) '[^']*')\n")

@@ -1,4 +1,4 @@
-"""The commands of docs/guides/programs/other-languages.md, with grpcurl and only the proto file."""
+"""The commands of docs/programs/other-languages.md, with grpcurl and only the proto file."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real
 
-PAGE = (TOP / "docs/guides/programs/other-languages.md").read_text(encoding="utf-8")
+PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
 INSTALL = "run `micromamba create -p DIR -c conda-forge grpcurl`, and add DIR/bin to PATH"
 CERTIFICATES = """
 raftify-cli certs init

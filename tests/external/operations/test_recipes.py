@@ -37,7 +37,7 @@ INSTRUCTIONS = re.findall(
     (DEPLOY / "container/Containerfile").read_text().replace("\\\n", ""),
     re.MULTILINE,
 )
-GUIDE = (ROOT / "docs/guides/operations/containers.md").read_text()
+GUIDE = (ROOT / "docs/operations/containers.md").read_text()
 IMAGE = dict(INSTRUCTIONS)
 STOP = signal.Signals[IMAGE["STOPSIGNAL"]]
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"

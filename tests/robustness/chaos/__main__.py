@@ -3,7 +3,7 @@
 The program starts clusters of three and five nodes. Each node is a process with LMDB and gRPC.
 Clients write and read continuously while one fault follows the other. Then the workers and lock
 holders of a `State` class are killed and frozen. Last, a cluster of each layer gets power cuts and
-flipped bits, which need root and /dev/fuse. See docs/internals/evidence/chaos.md.
+flipped bits, which need root and /dev/fuse. See docs/internals/testing.md.
 
 The exit code is 1 if the test has failed, and 2 if this system cannot run it.
 """

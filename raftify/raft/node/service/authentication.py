@@ -86,7 +86,7 @@ class Authenticator:
             logger.error(
                 "the members know this machine as %r, so they reject its certificate for %r: use "
                 "one with the old name, or see 'Turn certificates on in an existing cluster' in "
-                "docs/guides/operations/certificates.md",
+                "docs/operations/security.md",
                 own.name, state.name,
             )  # fmt: skip
 

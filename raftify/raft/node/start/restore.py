@@ -138,7 +138,7 @@ def restore_snapshot(
 ) -> None:
     """Create a cluster of this node with the state in `Config.bootstrap_from_snapshot`.
 
-    `docs/guides/operations/recovery.md` describes the risks. The rules are those of `recover`, but
+    `docs/operations/recovery.md` describes the risks. The rules are those of `recover`, but
     any storage works. The log is written in one transaction, so the call can be repeated after a
     crash. `now` is the Unix time in seconds.
     """

@@ -40,7 +40,7 @@ class RocksDbStorage(RecordStorage):
 
     Each node needs its own directory. Every write is one synced RocksDB write batch, also with
     `must_sync` False. The records are the same as those of LmdbStorage.
-    docs/guides/extending/storage.md compares the two.
+    docs/state-machines/extending.md compares the two.
     """
 
     @classmethod

@@ -99,7 +99,7 @@ def _wrong_role(role: CallerRole, rpc: Rpc[Any, Any]) -> PermissionDenied:
         )
     return PermissionDenied(
         f"the caller has the role {_ROLE_OPTIONS.get(role, role)}, but {need}. See "
-        "docs/reference/operations/security.md"
+        "docs/operations/security.md"
     )
 
 

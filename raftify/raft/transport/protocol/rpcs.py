@@ -22,7 +22,7 @@ which the server passes no `LeaderApi`, such as a call of another member.
 5. Add a public method to `RaftServiceClient` or `Raft`, or a command to raftify-cli, if users need
    it.
 6. Add an example call to tests/raft/transport/test_bad_requests.py and test_calls.py.
-   Add its roles to the table in docs/reference/operations/security.md.
+   Add its roles to the table in docs/operations/security.md.
 
 The streaming RPCs are in separate modules. Messages and InstallSnapshot are for nodes of the
 cluster. ProposeStream has the roles of Propose, and also carries the requests for a `Service`.

@@ -3,7 +3,7 @@
 The disk can be full, fail, lose power, crash its node during a write, tear the last transaction,
 flip a bit, return an old record, return to an earlier state as a whole, be replaced by a backup, or
 be wiped.
-docs/internals/evidence/disk-failures.md lists which of these faults a node detects, and how.
+docs/internals/testing.md lists which of these faults a node detects, and how.
 """
 
 from __future__ import annotations

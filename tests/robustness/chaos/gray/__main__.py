@@ -1,6 +1,6 @@
 """Injects gray failures into clusters of three real processes with default settings.
 
-See docs/internals/evidence/gray-failures.md. The exit code is 1 after a failure, and 2 if this
+See docs/internals/testing.md. The exit code is 1 after a failure, and 2 if this
 system has no network namespaces or no TUN devices.
 """
 
