@@ -1,12 +1,10 @@
-"""In the guide for server-sent events and in the booking example, all browsers share one watch."""
+"""In the booking example, all browsers share one watch."""
 
 from __future__ import annotations
 
 import asyncio
-import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import aclosing, asynccontextmanager
-from types import ModuleType
+from contextlib import asynccontextmanager
 from typing import Any
 
 import pytest
@@ -15,24 +13,11 @@ from examples.booking import web as booking
 from examples.booking.theater import SEATS, Theater
 from raftify import ChangesLost
 from raftify.raft.client.client import MAX_STREAMS_PER_MEMBER
-from tests.support.pages import DOCS, SNIPPET
 from tests.support.states import Members, SimulatedClient, replicated
 
 #: More than one client can have watches on a cluster of one member.
 BROWSERS = MAX_STREAMS_PER_MEMBER + 50
-
-
-def load_guide() -> Any:
-    """Return one module with the code of the page."""
-    module = sys.modules["guide_for_events"] = ModuleType("guide_for_events")
-    page = (DOCS / "objects/watch.md").read_text(encoding="utf-8")
-    for _, code in SNIPPET.findall(page):
-        joined = code.replace("from seats import Seats", "")
-        exec(compile(joined, "server-sent-events.md", "exec", dont_inherit=True), vars(module))
-    return module
-
-
-guide = load_guide()
+ALL_SEATS = [*range(1, SEATS + 1)]
 
 
 class WebClient(SimulatedClient[Any]):
@@ -50,99 +35,69 @@ def _restore_modules(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     monkeypatch.setattr(booking, "theater", booking.theater)
     monkeypatch.setattr(booking, "watching", asyncio.Event())
     yield
-    assert not guide.browsers
     assert not booking.browsers
 
 
 @asynccontextmanager
-async def guide_running(members: Members) -> AsyncIterator[None]:
-    guide.client = WebClient(guide.Seats, members.cluster)
-    async with guide.lifespan(None):
-        await asyncio.sleep(5)  # the watch has begun
-        yield
+async def web_server(members: Members) -> AsyncIterator[Any]:
+    """Run the example's lifespan, and yield its client."""
+    client: Any = WebClient(Theater, members.cluster)
+    booking.theater = client
+    async with booking.lifespan(booking.app):
+        await booking.watching.wait()
+        yield client
 
 
-async def book(seat: str) -> None:
-    await guide.book(seat, "ann")
-
-
-async def next_of(browser: AsyncIterator[Any]) -> object:
-    """Return the name of the next event, or else its seats."""
+async def next_of(browser: AsyncIterator[Any]) -> list[int]:
+    """Return the seats of the next event."""
     event = await asyncio.wait_for(anext(browser), 100)
-    return event.event or [*event.data]
+    return [*event.data]
 
 
-@replicated(guide.Seats, size=1)
-async def test_one_watch_serves_all_browsers(members: Members) -> None:
-    async with guide_running(members):
-        browsers = [guide.events() for _ in range(BROWSERS)]
-        assert [await next_of(each) for each in browsers] == ["reload"] * BROWSERS
-        await book("A1")
-        await guide.end_show()
-        for browser in browsers:
-            assert [await next_of(browser), await next_of(browser)] == [["A1"], "reload"]
-            await browser.aclose()
-
-
-@replicated(guide.Seats, size=1)
-async def test_a_slow_browser_reloads_and_delays_no_other(
+@replicated(Theater, size=1)
+async def test_a_slow_browser_is_disconnected_and_delays_no_other(
     members: Members, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(guide, "MAX_WAITING_EVENTS", 3)
-    async with (
-        guide_running(members),
-        aclosing(guide.events()) as slow,
-        aclosing(guide.events()) as fast,
-    ):
-        assert await next_of(slow) == await next_of(fast) == "reload"
-        for seat in "ABCDE":
-            await book(seat)
+    monkeypatch.setattr(booking, "MAX_WAITING_UPDATES", 3)
+    async with web_server(members) as client:
+        slow: Any = booking.events()
+        fast: Any = booking.events()
+        assert await next_of(slow) == await next_of(fast) == ALL_SEATS
+        for seat, guest in enumerate("ABCDE", 1):
+            await client.call(Theater.reserve, seat, guest)
             assert await next_of(fast) == [seat]
-        assert [await next_of(slow), await next_of(slow)] == ["reload", ["E"]]
+        assert [[*event.data] async for event in slow] == [[1], [2], [3]]
+        await fast.aclose()
 
 
-@replicated(guide.Seats, size=1)
-async def test_browsers_learn_of_an_outage_and_reload_after_it(members: Members) -> None:
-    async with guide_running(members), aclosing(guide.events()) as browser:
-        assert await next_of(browser) == "reload"
-        (node,) = await members.roles()
-        await node.stop()
-        assert await next_of(browser) == "offline"
-        async with aclosing(guide.events()) as late:
-            assert [await next_of(late), await next_of(late)] == ["reload", "offline"]
-        await members.restart(node)
-        while (event := await next_of(browser)) == "offline":
-            pass
-        assert event == "reload"
-        await book("A1")
-        assert await next_of(browser) == ["A1"]
-
-
-@replicated(guide.Seats, size=1)
-async def test_browsers_reload_after_lost_changes(
+@replicated(Theater, size=1)
+async def test_browsers_connect_again_after_lost_changes(
     members: Members, caplog: pytest.LogCaptureFixture
 ) -> None:
-    async with guide_running(members), aclosing(guide.events()) as browser:
-        assert await next_of(browser) == "reload"
+    async with web_server(members) as client:
+        browser: Any = booking.events()
+        assert await next_of(browser) == ALL_SEATS
         (node,) = await members.roles()
         members.cluster.network.isolate(node.name)
-        await members.call(node, guide.Seats.book, "A1", "ann")
+        await members.call(node, Theater.reserve, 1, "ann")
         await node.call(lambda raft: raft.make_snapshot())
         await members.restart(node)
         members.cluster.network.heal()
-        assert [await next_of(browser), await next_of(browser)] == ["offline", "reload"]
+        assert await anext(browser, None) is None
         assert ChangesLost in [each.exc_info[0] for each in caplog.records if each.exc_info]
+
+        browser = booking.events()
+        assert await next_of(browser) == ALL_SEATS
+        await client.call(Theater.reserve, 2, "bob")
+        assert await next_of(browser) == [2]
+        await browser.aclose()
 
 
 @replicated(Theater, size=1)
 async def test_the_example_sends_all_seats_and_then_their_changes(members: Members) -> None:
-    client: Any = WebClient(Theater, members.cluster)
-    booking.theater = client
-    async with booking.lifespan(booking.app):
-        await asyncio.sleep(5)  # the watch has begun
+    async with web_server(members) as client:
         browsers: list[Any] = [booking.events() for _ in range(BROWSERS)]
-        all_seats = [*range(1, SEATS + 1)]
-        assert await asyncio.gather(*map(next_of, browsers)) == [all_seats] * BROWSERS
+        assert await asyncio.gather(*map(next_of, browsers)) == [ALL_SEATS] * BROWSERS
         await client.call(Theater.reserve, 2, "ann")
         assert [await next_of(each) for each in browsers] == [[2]] * BROWSERS
         (node,) = await members.roles()
@@ -167,7 +122,7 @@ async def test_the_example_keeps_a_browser_that_connects_before_its_watch(
     booking.theater = client
     async with booking.lifespan(booking.app):
         browser: Any = booking.events()
-        assert await next_of(browser) == [*range(1, SEATS + 1)]
+        assert await next_of(browser) == ALL_SEATS
         await client.call(Theater.reserve, 2, "ann")
         assert await next_of(browser) == [2]
         await browser.aclose()

@@ -65,7 +65,6 @@ async def test_invalid_arguments(tmp_path: Path) -> None:
 
 
 def test_the_package_exports_the_errors_of_the_guide() -> None:
-    pages = "docs/objects/commands.md", "docs/objects/commands.md"
-    words = re.findall(r"`(\w+)`", "".join((TOP / page).read_text() for page in pages))
+    words = re.findall(r"`(\w+)`", (TOP / "docs/objects/commands.md").read_text())
     named = {w for w in words if getattr(vars(errors).get(w), "__module__", "") == errors.__name__}
     assert named <= {*raftify.__all__}

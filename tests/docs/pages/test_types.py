@@ -19,8 +19,6 @@ SETTINGS = """
 follow_imports = silent
 [mypy-aiohttp.*,cryptography.*,opentelemetry.*,rich.*]
 follow_imports = skip
-[mypy-matplotlib.*]
-ignore_missing_imports = true
 """
 
 
