@@ -1,4 +1,4 @@
-"""Real processes start and stop as embedding.md and start.md in the manual describe."""
+"""Real processes start and stop as embedding.md and deployment.md in the manual describe."""
 
 from __future__ import annotations
 

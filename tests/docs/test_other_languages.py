@@ -22,6 +22,7 @@ from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.ports import free_address
 
 PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
+SECTION = PAGE.split("\n## Call a state machine\n")[1]
 
 
 def run_without_raftify(arguments: str, folder: Path) -> str:
@@ -34,8 +35,8 @@ def run_without_raftify(arguments: str, folder: Path) -> str:
 @pytest.mark.real
 async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
     (tmp_path / "protos").symlink_to(TOP / "protos")
-    run_without_raftify(re.findall(r"python (-m grpc_tools.*\\\n.*)", PAGE)[0], tmp_path)
-    server, client = re.findall(r"(?s)```python\n(.*?)```", PAGE)
+    run_without_raftify(re.findall(r"python (-m grpc_tools.*\\\n.*)", SECTION)[0], tmp_path)
+    server, client = re.findall(r"(?s)```python\n(.*?)```", SECTION)
     (tmp_path / "propose.py").write_text(client)
     names: dict[str, Any] = {"__name__": "server"}
     exec(server, names)
@@ -47,7 +48,7 @@ async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
         async with follower, grpc.aio.insecure_channel(address) as channel:
             await follower.join_cluster([ticket])
             output = await asyncio.to_thread(run_without_raftify, f"propose.py {address}", tmp_path)
-            assert f"$ python propose.py 127.0.0.1:7171\n{output}```" in PAGE
+            assert f"$ python propose.py 127.0.0.1:7171\n{output}```" in SECTION
             stub = RaftServiceStub(channel)  # type: ignore[no-untyped-call]
             with pytest.raises(grpc.aio.AioRpcError) as failure:
                 await stub.Propose(ProposeArgs(), metadata=[("raftify-forward", "no")])
@@ -57,7 +58,7 @@ async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
 
 
 def test_the_table_has_the_statuses_of_the_errors() -> None:
-    rows = re.findall(r"(?m)^\| (`.*`) \| `([A-Z_]+)` \|", PAGE)
+    rows = re.findall(r"(?m)^\| (`.*`) \| `([A-Z_]+)` \|", SECTION)
     assert len(rows) == 6
     for kinds, status in rows:
         for kind in re.findall(r"\w+", kinds):

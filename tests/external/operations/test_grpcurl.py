@@ -17,6 +17,7 @@ from tests.support.ports import free_address
 pytestmark = pytest.mark.real
 
 PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
+SECTION = PAGE.split("\n## Call a state machine\n")[0]
 INSTALL = "run `micromamba create -p DIR -c conda-forge grpcurl`, and add DIR/bin to PATH"
 CERTIFICATES = """
 raftify-cli certs init
@@ -26,7 +27,7 @@ raftify-cli certs issue shop --role client
 
 
 def blocks(language: str) -> list[str]:
-    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", PAGE)
+    return re.findall(rf"(?ms)^```{language}\n(.*?)^```$", SECTION)
 
 
 @pytest.mark.parametrize("protection", ["secret", "certificates"])
