@@ -13,7 +13,7 @@ from tests.docs.pages.reader import with_free_ports
 from tests.support.programs import program
 
 README = (TOP / "README.md").read_text(encoding="utf-8")
-MACHINE, SEATS, LOCK = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
+MACHINE, SEATS = re.findall(r"^```python\n(.*?)^```$", README, re.MULTILINE | re.DOTALL)
 
 
 async def output_of(code: str, directory: Path) -> str:
@@ -31,14 +31,5 @@ def test_the_state_machine_is_the_example() -> None:
 @pytest.mark.real
 async def test_a_seat_is_booked_once(tmp_path: Path) -> None:
     (code,) = with_free_ports([SEATS])
-    (shown,) = re.findall(r"(?ms)^```text\n(.*?)^```$", README)
+    _chart, shown = re.findall(r"(?ms)^```text\n(.*?)^```$", README)
     assert await output_of(code, tmp_path) == shown
-
-
-@pytest.mark.real
-async def test_the_lock_of_the_server(tmp_path: Path) -> None:
-    (command,) = re.findall(r"(?m)^raftify-cli (serve .*)$", README.replace("\\\n", ""))
-    command, code = with_free_ports([command, LOCK])
-    async with program("-m", "raftify.cli.main", *command.split(), cwd=tmp_path):
-        output = await output_of(code, tmp_path)
-    assert re.fullmatch(r"only one process is here; its fencing token is \d+\n", output)

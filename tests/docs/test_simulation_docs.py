@@ -24,21 +24,23 @@ def snippets() -> list[str]:
 def load_example() -> tuple[Any, Callable[[], None]]:
     """Return the state machine of the page and its test function."""
     namespace: dict[str, Any] = {}
-    exec(compile(snippets()[0], PAGE.name, "exec"), namespace)
+    machine, scenario, *_ = snippets()
+    code = machine + scenario.replace("from test_counter import Counter", "")
+    exec(compile(code, PAGE.name, "exec"), namespace)
     return namespace["Counter"], cast("Callable[[], None]", namespace["test_counter"])
 
 
 def test_the_scenario_has_at_most_ten_lines() -> None:
-    scenario = re.search(r"^async def scenario.*?(?=\n\n)", snippets()[0], re.MULTILINE | re.DOTALL)
+    scenario = re.search(r"^async def scenario.*?(?=\n\n)", snippets()[1], re.MULTILINE | re.DOTALL)
     assert scenario is not None
     assert len(scenario[0].splitlines()) <= 10
 
 
-async def restores_nothing(self: Any, data: bytes) -> None:
+def restores_nothing(self: Any, data: bytes) -> None:
     """Replaces `restore` and does nothing."""
 
 
-async def snapshots_nothing(self: Any) -> bytes:
+def snapshots_nothing(self: Any) -> bytes:
     """Replaces `snapshot` and returns the initial state."""
     return b"0"
 
@@ -58,9 +60,9 @@ def test_the_example_detects_wrong_snapshots(method: str, defect: Callable[..., 
 def test_the_example_explains_nondeterministic_apply() -> None:
     counter, test = load_example()
 
-    async def apply(self: Any, data: bytes) -> bytes:
-        self.total += int(data) + os.urandom(1)[0]
-        return str(self.total).encode()
+    def apply(self: Any, data: bytes) -> bytes:
+        self.count += int(data) + os.urandom(1)[0]
+        return str(self.count).encode()
 
     counter.apply = apply
     with pytest.raises(

@@ -1,4 +1,4 @@
-"""Runs the conformance suite of storage.md, and the example of recovery.md."""
+"""Runs the conformance suite of extending.md, and the example of recovery.md."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.support.machines import Tally
 from tests.support.nested_pytest import run_suites
 from tests.support.ports import free_address
 
-DOCS = Path(__file__).resolve().parents[2] / "docs/guides/extending"
+DOCS = Path(__file__).resolve().parents[2] / "docs/state-machines"
 
 pytestmark = pytest.mark.timeout(200)
 
@@ -28,7 +28,7 @@ def snippets(page: str) -> list[str]:
 
 def test_the_example_of_a_conformance_suite_passes(tmp_path: Path) -> None:
     """It takes too long for the test of all pages."""
-    [code] = [code for code in snippets("storage.md") if "CrashSafeStorageSuite" in code]
+    [code] = [code for code in snippets("extending.md") if "CrashSafeStorageSuite" in code]
     (file := tmp_path / "test_my_storage.py").write_text(code)
     results = run_suites(tmp_path, file)
     assert results.failed == {}

@@ -34,8 +34,7 @@ def test_the_second_start_continues_with_the_data(
     assert all(address in metadata for address in re.findall(r"127\.0\.0\.1:\d+", code))
 
 
-def test_the_tutorial_has_the_same_code() -> None:
+def test_the_tutorial_has_the_same_classes() -> None:
     page = (TOP / "docs/tutorials/state-machines.md").read_text(encoding="utf-8")
-    classes, start, *_ = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
+    classes, *_ = re.findall(r"^```python\n(.*?)^```$", page, re.MULTILINE | re.DOTALL)
     assert classes[classes.index("@dataclass") :] in PROGRAM
-    assert start[start.index("async def main") : start.index("asyncio.run")] in PROGRAM
