@@ -6,8 +6,7 @@ and the `seed` that find it, a `file`, and the texts `old` and `new`. An optiona
 more edits. CI runs each of these seeds. A new fault begins with `seed = 1`.
 
 A fault in `promises.toml` breaks a promise of the page "Guarantees". Instead of `origin`, `run` and
-`seed`, it has the first words of its `promise`, and a list of `tests` that the page names for this
-promise. Each of them must find it.
+`seed`, it has the first words of its `promise`, and a list of `tests`. Each of them must find it.
 """
 
 from __future__ import annotations

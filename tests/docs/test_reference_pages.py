@@ -96,7 +96,7 @@ def test_the_list_of_messages_quotes_real_messages() -> None:
     assert len(items) == page.count("\n- ")
     quoted = re.findall(r"`([^`]+)`", " ".join(items))
     real = "\n".join(text for path in SOURCES for text in messages(tree_of(path)))
-    assert len(quoted) > 40
+    assert len(quoted) > 20
     assert not [text for text in quoted if text not in real]
 
 

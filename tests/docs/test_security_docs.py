@@ -24,7 +24,6 @@ from tests.support.ports import free_address
 from tests.support.quick_start import quick_start  # noqa: F401 - a fixture
 
 GUIDE = DOCS / "operations/security.md"
-REFERENCE = DOCS / "operations/security.md"
 
 
 @pytest.fixture(autouse=True)
@@ -32,7 +31,7 @@ def certificates(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(trust, "_RELOAD_INTERVAL", 0)
     monkeypatch.setattr(recheck, "_INTERVAL", 0.05)
-    guide = GUIDE.read_text(encoding="utf-8")
+    guide = GUIDE.read_text(encoding="utf-8").partition("## Certificates for each machine")[2]
     for command in re.findall(r"(?m)^\$ raftify-cli (certs (?:init|issue).*)", guide):
         assert main(command.split()) == EXIT_OK
 
@@ -172,7 +171,7 @@ async def test_remove_and_block_on_the_command_line(capsys: pytest.CaptureFixtur
 
 
 def test_the_table_of_calls_has_the_roles_of_the_server() -> None:
-    table = REFERENCE.read_text().partition("| Calls | Roles |")[2].partition("\n\n")[0]
+    table = GUIDE.read_text().partition("| Calls | Roles |")[2].partition("\n\n")[0]
     listed = {
         name: set(roles.split(", "))
         for calls, roles in re.findall(r"^\| (`.*`) \| (.*) \|$", table, re.MULTILINE)

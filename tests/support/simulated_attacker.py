@@ -67,7 +67,7 @@ async def open_stream(
 
 
 def _is_protected(node: SimulatedNode) -> bool:
-    """Return False for a node that still trusts its first contacts; see SECURITY.md."""
+    """Return False for a node that still trusts its first contacts, as the threat model says."""
     state = node.runtime.state
     peers = [*state.membership.peers.values(), *state.durable_membership.peers.values()]
     return bool(peers) and all(peer.store_id for peer in peers)
