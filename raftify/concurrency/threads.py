@@ -9,9 +9,10 @@ the third thread also runs user code.
 simulation replaces the threads by other implementations of `SerialExecutor`. A thread starts at its
 first call. If the process has reached a limit then, the calls wait until the thread can start.
 
-A thread can starve beside a busy event loop (decision 40). Example: a call reads 100 records from
-LMDB, which releases the GIL for each. While the event loop computes, the thread waits for Python's
-switch interval, by default 5 ms, to get the GIL back, so the call takes half a second.
+A thread can starve beside a busy event loop. Example: a call reads 100 records from LMDB, which
+releases the GIL for each. While the event loop computes, the thread waits for Python's switch
+interval, by default 5 ms, to get the GIL back, so the call takes half a second. A shorter interval
+would change the whole program.
 
 `_GilShare` prevents this. While a call runs, a timer checks the CPU time of the event loop. If the
 event loop has computed for most of the time, say for 3 ms, it *pauses*: it blocks for 3 ms, and the

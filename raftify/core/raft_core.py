@@ -1,7 +1,7 @@
 """RaftCore, the state of one Raft node and the transitions between its roles.
 
 The handlers of the messages are functions in other modules. RaftCore receives them in tables
-(docs/internals/decisions-raft.md).
+(`handlers/table.py`), because importing them would be a cycle.
 """
 
 from __future__ import annotations

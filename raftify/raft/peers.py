@@ -48,7 +48,7 @@ from raftify.errors import ConfChangeRejected, ConfigError
 from raftify.errors.text import short_line
 
 #: The feature levels that this release supports, each with the first release that has it. See
-#: `Membership.feature_level`, and decision 0022 for how to add a level.
+#: `Membership.feature_level`, and decision 22 for how to add a level.
 FEATURE_LEVEL_RELEASES: Final = {1: "0.3.0"}
 MAX_FEATURE_LEVEL: Final = max(FEATURE_LEVEL_RELEASES)
 MIN_FEATURE_LEVEL: Final = min(FEATURE_LEVEL_RELEASES)

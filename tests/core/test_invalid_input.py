@@ -1,7 +1,5 @@
 """Invalid input from peers, storage and callers.
 
-docs/internals/testing.md lists the outcomes.
-
 `rejects` expects a typed error, an unchanged state, and a node that still works.
 """
 

@@ -1,7 +1,4 @@
-"""Invalid appends, snapshots and snapshot requests. Each is rejected before it changes anything.
-
-docs/internals/testing.md lists the outcomes.
-"""
+"""Invalid appends, snapshots and snapshot requests. Each is rejected before any change."""
 
 from __future__ import annotations
 

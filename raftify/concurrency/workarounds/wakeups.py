@@ -1,4 +1,4 @@
-"""Lets gRPC deliver its events to an event loop whose iterations are slow (decision 42).
+"""Lets gRPC deliver its events to an event loop whose iterations are slow.
 
 gRPC's thread wakes the event loop by writing one byte to a socket for each event. gRPC's reader on
 the event loop takes only one byte in each iteration. If events arrive faster, the socket becomes

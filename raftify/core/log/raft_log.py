@@ -107,6 +107,7 @@ class RaftLog:
         if unstable.entries:
             return unstable.offset + len(unstable.entries) - 1
         snapshot = unstable.snapshot
+        # A cached index would hide a storage that keeps the entries after a replaced one.
         return self.store.last_index() if snapshot is None else snapshot.metadata.index
 
     def term(self, index: int) -> int:
@@ -273,7 +274,7 @@ class RaftLog:
 
         Raises:
             StoreIdMismatch: the log does not have this entry, so this node lost entries that it had
-                acknowledged.
+                acknowledged. It must stop, because it could vote for a candidate without them.
         """
         if index <= self.committed:
             return

@@ -175,7 +175,7 @@ class BlockMachines:
 #: Internal commands that concern the state machine.
 StateCommand = CompareStates | CorrectState | RebuildStates
 #: A log entry for raftify itself, not for the state machine. A node that cannot decode it stops, so
-#: each new command needs a new feature level (decision 0022).
+#: each new command needs a new feature level (decision 22).
 InternalCommand = ReserveId | SetAddresses | SetFeatureLevel | BlockMachines | StateCommand
 
 

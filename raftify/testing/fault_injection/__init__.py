@@ -7,8 +7,8 @@ Provisional: a minor release can change this module.
     report = run_seed(seed=7)
 
 `python -m raftify.testing.fault_injection --seeds 100` executes many seeds.
-docs/internals/testing.md describes how to test another state machine, and how to add clients,
-faults and checks.
+docs/internals/testing.md describes how to test another state machine. An `Actor` adds a client or
+a check.
 """
 
 from __future__ import annotations

@@ -369,6 +369,6 @@ def test_a_damaged_consecutive_entry_is_decoded_as_by_protobuf(size: int) -> Non
 
 
 def test_membership_decoder_accepts_any_ids() -> None:
-    """The core validates the ids (see `docs/internals/testing.md`)."""
+    """The core validates the ids."""
     wire = pb.Membership(max_id=2**64 - 1, peers=[pb.Peer(node_id=2**64 - 1, address="nowhere")])
     assert membership_from_wire(wire).max_id == 2**64 - 1

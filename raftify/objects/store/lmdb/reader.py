@@ -6,8 +6,8 @@ lookup of "b" finds nothing, and a command would create the record again. So a s
 the two records beside its position, and their order. A scan verifies the order of its keys. Only
 `all_records` reads the whole file, so it can also verify the sum of all checksums (`file.py`).
 
-A scan takes a batch of records from LMDB, and then verifies their checksums in one step (decision
-57).
+A scan takes a batch of records from LMDB, and then verifies their checksums in one step
+(`checksums.py`).
 
 Invariants:
 

@@ -13,8 +13,7 @@ each `FieldsForm` gets a function with one block for each field. For `name: str`
         plain[stored_0] = form_0.write(item, depth)
 
 The first branch is a *shortcut*. There are shortcuts for values that are their own plain data
-(`Form.natives`), for lists of them, and for extensions such as a `datetime`. Decision 55 has the
-measurements.
+(`Form.natives`), for lists of them, and for extensions such as a `datetime`.
 
 Invariants:
 

@@ -2,7 +2,7 @@
 
 A state machine can be slower than the log. If `RaftLoop` waited for it, heartbeats would stop. If
 all committed entries waited in memory, that memory would have no limit. So `RaftLoop` only sets the
-index up to which entries may be applied, and the applier's task follows in batches (decision 3).
+index up to which entries may be applied, and the applier's task follows in batches.
 It takes the entries from a limited queue in memory, or reads them from the log. It only decides
 what comes next: `StateMachineRunner` makes the calls of the state machine.
 

@@ -1,6 +1,6 @@
 """New kinds of entries are used only after an explicit step, when all members support them.
 
-Decision 0022 has the rules. The tests pretend that this release has a second level.
+Decision 22 has the rules. The tests pretend that this release has a second level.
 """
 
 from __future__ import annotations

@@ -164,7 +164,7 @@ async def _write(client: RaftServiceClient, writes: list[Write], zero: float, ra
 
 
 def table(results: Sequence[Result]) -> str:
-    """Return the table of docs/internals/testing.md."""
+    """Return a Markdown table with one row for each fault."""
     rows = [
         "| Fault | Write gap | Slow until | Latency | Stopped | Elections | Named | `status` |",
         "|---|--:|--:|--:|--:|--:|--:|---|",
