@@ -65,14 +65,16 @@ def add_command(
     Args:
         purpose: one line for the list of commands, in lower case and without a full stop.
         run: runs the command.
-        details: more sentences for the command's own help.
+        details: more sentences for the command's own help, which is also its part of the manual.
+            An empty line begins a paragraph.
         changes: True if the command changes the cluster. After an error with an unknown outcome,
             the message then explains that the change may have been applied.
     """
+    paragraphs = f"{_sentence(purpose)} {details}".split("\n\n")
     parser = commands.add_parser(
         name,
         help=purpose,
-        description=textwrap.fill(f"{_sentence(purpose)} {details}", 80),
+        description="\n\n".join(textwrap.fill(p, 80, break_on_hyphens=False) for p in paragraphs),
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )

@@ -36,8 +36,9 @@ class RaftConfig:
         id: id of this node. It must not be 0, and must be unique in the cluster, including removed
             nodes.
         election_tick: a follower starts an election after this time without a message from the
-            leader.
-        heartbeat_tick: interval between the heartbeats of a leader.
+            leader. A higher value tolerates longer pauses, but a failover takes longer.
+        heartbeat_tick: interval between the heartbeats of a leader. Keep it at about a tenth of
+            `election_tick`, so that a few lost heartbeats cause no election.
         applied: last index that the state machine has applied. Set it on a restart, so that entries
             up to it are not delivered again.
         max_size_per_msg: maximum size of the entries in one append message. 0 sends one entry per
@@ -47,11 +48,13 @@ class RaftConfig:
         check_quorum: a leader without contact to a quorum for one election timeout steps down
             (thesis section 6.2). Nodes that have a leader ignore vote requests (thesis section
             4.2.3).
-        pre_vote: hold a pre-vote before increasing the term (thesis section 9.6).
+        pre_vote: hold a pre-vote before increasing the term (thesis section 9.6). Without it, a
+            node that returns can depose the leader.
         min_election_tick, max_election_tick: the randomized election timeout is in
             [min_election_tick, max_election_tick). 0 means `election_tick` for the minimum, and
             twice that for the maximum.
-        read_only_option: how the leader confirms that it may serve reads.
+        read_only_option: how the leader confirms that it may serve reads. `LEASE_BASED` saves a
+            round trip, but can return stale data. See docs/state-machines/reads.md.
         skip_bcast_commit: do not send a new commit index immediately, but with the next append or
             heartbeat. `Raft` always turns it on, and sends a heartbeat when it becomes idle.
         batch_append: add new entries to an append message that is still queued.

@@ -4,6 +4,7 @@
   the pages of its directory.
 - A linked file or directory outside docs/ becomes a page below repository/.
 - A module that docs/reference/api.md links to becomes a part of the API reference.
+- The pages of docs/reference get the lists of `generated.py`.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from pathlib import Path
 from pygments.lexers import find_lexer_class_for_filename
 
 from scripts.docs_site.api import Reference
+from scripts.docs_site.generated import insert_lists
 
 #: Matches code, too, so that text in it is not taken for a link. Only a link has the group.
 _LINK = re.compile(r"(?ms:^ *```.*?^ *```)|`[^`\n]*`|\]\((?!\w+:)([^)#\s]+)")
@@ -73,6 +75,8 @@ class Pages:
             return f"{title}``````{lexer.aliases[0] if lexer else 'text'}\n{text}\n``````\n"
         if not source.is_relative_to(self._docs):
             return "---\norphan: true\n---\n" + self._relink(source, text)
+        if source.parent == self._docs / "reference":
+            text = insert_lists(text)
         return self._relink(source, text) + self._navigation(source, text)
 
     def _relink(self, source: Path, text: str) -> str:

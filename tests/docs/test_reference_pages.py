@@ -6,13 +6,11 @@ import ast
 import re
 import tomllib
 from collections.abc import Iterator
-from dataclasses import fields
-from enum import Enum
 from pathlib import Path
 
 import pytest
 
-from raftify import Config, RaftConfig, TlsConfig
+from raftify import Config
 from raftify.cli.main import make_parser
 from tests.support.syntax import tree_of
 
@@ -27,45 +25,6 @@ CONFIGURATION = (ROOT / "docs/reference/configuration.md").read_text()
 PLACEHOLDERS = {"ADDR": "a:1", "HOST:PORT": "a:1"} | dict.fromkeys(
     ["ID", "INDEX", "N", "SECONDS"], "1"
 )
-
-
-def rows(heading: str) -> dict[str, list[str]]:
-    """Return unit, default, meaning and advice of each setting in a section."""
-    section = CONFIGURATION.split(f"\n## {heading}\n")[1].split("\n## ")[0]
-    found = re.findall(r"(?m)^\| `(\w+)` \| (.+) \| (.+) \| (.+) \| (.+) \|$", section)
-    return {name: cells for name, *cells in found}
-
-
-def as_documented(value: object) -> str:
-    if isinstance(value, Enum):
-        return f"`{value.name}`"
-    if isinstance(value, bool):
-        return str(value).lower()
-    if isinstance(value, int | float):
-        for unit, size in (("GiB", 1 << 30), ("MiB", 1 << 20)):
-            if value >= size:
-                return f"{value / size:g} {unit}"
-        return f"{value:,g}"
-    return f"`{value}`" if value else "none"
-
-
-@pytest.mark.parametrize("kind", [Config, RaftConfig, TlsConfig])
-def test_each_setting_has_its_default_and_unit(kind: type) -> None:
-    table = rows(kind.__name__)
-    assert set(table) == {field.name for field in fields(kind)}
-    for field in fields(kind):
-        unit, default, *_ = table[field.name]
-        if field.name != "raft_config":
-            assert default == as_documented(field.default), field.name
-        assert (unit == "seconds") == isinstance(field.default, float), field.name
-        assert (unit == "bytes") == bool(re.search("_bytes|_size", field.name)), field.name
-        assert (unit == "ticks") == field.name.endswith("_tick"), field.name
-
-
-def test_each_environment_variable_is_listed() -> None:
-    pattern = r'"((?:RAFTIFY|GRPC)_\w+)"|os\.environ(?:\.\w+\(|\[)\W([A-Z]\w+)'
-    used = {a or b for a, b in re.findall(pattern, "".join(p.read_text() for p in SOURCES))}
-    assert set(rows("Environment variables")) == used - {"PYTHONHASHSEED"}
 
 
 def test_the_example_file_and_variables_give_the_same_settings(tmp_path: Path) -> None:

@@ -141,7 +141,12 @@ def _add_tables(group: Commands) -> None:
         group, "tables", "show the fields and tables of a State class", _tables, details=details
     )
     records = add_command(
-        group, "records", "show the records of a table, or a field", _records, details=details
+        group,
+        "records",
+        "show the records of a table, or a field",
+        _records,
+        details=f"{details}\n\nA long list from a cluster can have records from different moments. "
+        "Each client can read all records in this way, also a read-only client.",
     )
     add = records.add_argument
     add("--table", required=True, metavar="NAME", help="as in `describe tables`")

@@ -26,6 +26,14 @@ exit codes:
   1  the cluster rejects this client, or a child process cannot start
   2  invalid arguments or settings
 """
+_DETAILS: Final = {
+    "drop": "An effect that already runs continues, and its result is ignored. If its `then` "
+    "accepts an EffectFailure, that command gets the failure. A periodic command gets a new job in "
+    "its next period, so use `jobs pause` to stop it.",
+    "pause": "The pause survives restarts. Commands still schedule jobs, and an effect that "
+    "already runs continues.",
+    "resume": "These two kinds of pauses end independently.",
+}
 
 
 def add_jobs(commands: Commands) -> None:
@@ -35,7 +43,10 @@ def add_jobs(commands: Commands) -> None:
         "list",
         "show the dead letters, and then the other jobs",
         _list,
-        details="The class is not needed. ADDR can also be a data directory or a backup file.",
+        details="The class is not needed. ADDR can also be a data directory or a backup file. Only "
+        "an administrator sees arguments and errors, because they can be confidential.\n\n"
+        "A `dead` job has failed for the last time. A `held` job is due, but the leader's release "
+        "lacks its code. `started` means that an attempt had begun, and its outcome is not stored.",
     )
     # `open_source` reads --until, which this command does not have.
     listing.set_defaults(until=None)
@@ -49,7 +60,8 @@ def add_jobs(commands: Commands) -> None:
         ("pause", "start no further job, until `jobs resume`", "only this command or effect"),
         ("resume", "end the pause of all jobs, or of one function", "this command or effect"),
     ):
-        parser = add_command(group, action, purpose, _operate, changes=True)
+        details = _DETAILS.get(action, "")
+        parser = add_command(group, action, purpose, _operate, details=details, changes=True)
         parser.set_defaults(action=action, function=None)
         add_address(parser, timeout=_TIMEOUT)
         if action in ("retry", "drop"):

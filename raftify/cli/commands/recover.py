@@ -83,10 +83,11 @@ def add_recover(commands: Commands) -> None:
         "recover",
         "continue a cluster whose majority is permanently lost",
         _recover,
-        details="DATA_DIR is the log directory of a stopped survivor. The node keeps its id and "
-        "all data, and becomes the only member. The command also repairs a copied log directory, "
-        "and a log whose term was raised by an attack. It can be repeated. It first asks the "
-        "members, and fails if one has a leader or a newer log, or refuses the credentials.",
+        details="Writes that only the lost nodes have stored are lost, too.\n\n"
+        "DATA_DIR is the log directory of a stopped survivor. The node keeps its id and all data, "
+        "and becomes the only member. The command also repairs a copied log directory, and a log "
+        "whose term was raised by an attack. It can be repeated. It first asks the members, and "
+        "fails if one has a leader or a newer log, or refuses the credentials.",
     )
     recover.add_argument("path", type=Path, metavar="DATA_DIR", help="log directory of the node")
     recover.add_argument(

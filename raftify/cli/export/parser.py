@@ -20,7 +20,11 @@ def add_export(commands: Commands) -> None:
         "write one moment of the data of a State class into an SQLite file",
         _export,
         details="The class is not needed. ADDR can also be a data directory or a backup file. The "
-        "command needs space for a copy of the data in $TMPDIR.",
+        "command needs space for a copy of the data in $TMPDIR.\n\n"
+        "Each Table becomes an SQL table. A key that is a tuple has the columns `key_1`, `key_2` "
+        "and so on. If a column cannot hold a value exactly, the column `NAME_exact` has it as "
+        "text. The table `raftify_columns` has the origin and the type of each column. The file "
+        "has no jobs and no locks. See docs/objects/import-and-export.md.",
     )
     add_address(parser, timeout=10, or_path=True)
     add = parser.add_argument

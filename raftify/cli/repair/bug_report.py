@@ -45,7 +45,10 @@ def add_bug_report(commands: Commands) -> None:
         "bug-report",
         "save the status, and the reports, events and stacks of all members to a file",
         _bug_report,
-        details="The file has names and addresses of machines, but no user data and no secret.",
+        details="The file has names and addresses of machines, but no user data and no secret.\n\n"
+        "A node whose event loop is blocked does not answer. After `kill -USR1 PID`, the process "
+        "of `serve` writes its stacks to standard error. That signal would end another program, so "
+        "use `py-spy dump` there.",
     )
     add_address(command, timeout=5)
     command.add_argument("path", type=Path, metavar="FILE", help="a new file for the JSON")

@@ -76,7 +76,9 @@ def add_new_cluster_checks(commands: Commands) -> None:
         "survivor",
         "print the machine on which `recover` loses the fewest writes",
         _survivor,
-        details="It fails unless the cluster has no leader and --lost names a majority.",
+        details="It fails unless the cluster has no leader and --lost names a majority.\n\n"
+        "It also fails if a LOG shows no data and its machine is not in --lost, because a wrong "
+        "directory or a disk that is not mounted looks like a lost disk.",
     )
     add_address(survivor, timeout=5)
     _add_logs(survivor)

@@ -118,7 +118,13 @@ def add_check_upgrade(commands: Commands) -> None:
         "try a release of a State class on a copy of the data",
         _check_upgrade,
         details="Run it with the new release, before you stop a member. It prints the refusal, or "
-        "the pause of the commands, the disk space and the way back. The cluster does not change.",
+        "the pause of the commands, the disk space and the way back. The cluster does not "
+        "change.\n\n"
+        "With ADDR, the command makes a backup, so it needs the role of an administrator. The copy "
+        "needs about the disk space of a member's data. A refusal can quote records, so the output "
+        "can have private data.\n\n"
+        "With --json, `refusal` is the reason or null, and `way_back` is `always`, `conditional` "
+        "or `never`.",
     )
     command.epilog = _EPILOG
     add = command.add_argument

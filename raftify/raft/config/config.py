@@ -8,8 +8,7 @@ Two kinds of settings are changed when they are stored. A relative path becomes 
 the program may change its working directory later. A `secret` is parsed, and sets `tls` to a
 `SecretTls`, so that the transport handles a secret like certificates.
 
-docs/reference/configuration.md lists each setting with its unit and default. A test compares that
-page with the fields.
+The list of settings in the manual is generated from the docstring of `Config`.
 """
 
 from __future__ import annotations
@@ -99,7 +98,8 @@ class Config:
             secrets, a program uses the first one and accepts all from other programs, so that the
             secret can be changed without downtime. If `secret`, `tls` and `insecure` are not set,
             nodes and clients take the secret from the variable RAFTIFY_SECRET, or from the file
-            that RAFTIFY_SECRET_FILE names. See docs/operations/security.md.
+            that RAFTIFY_SECRET_FILE names. In a TOML file, `secret_file` can name such a file. See
+            docs/operations/security.md.
         tls: certificate files for all connections, instead of a secret. With a secret, the
             constructor sets `tls` to an object that stands for certificates from that secret.
         insecure: allow a node to use an address outside loopback without a secret or client
@@ -108,14 +108,15 @@ class Config:
         tick_interval: length of a tick, the time unit of `raft_config`. Increase it if the round
             trip between the nodes takes longer than this.
         proposal_timeout: default time limit of `propose` and of reads, including the search for a
-            leader.
+            leader. Keep it longer than an election, so that calls survive a change of the leader.
         conf_change_request_timeout: default time limit of membership changes, joins and leader
             transfers.
         request_timeout: time limit of a connection attempt, and of short calls such as status
             requests.
         shutdown_timeout: maximum time that `quit` waits for each of these: running tasks, pending
             disk writes, `Service.stop`, the snapshot of the stop, and the threads. Closing a
-            `PersistentStateMachine` gets one more second for each 50 MB of its state.
+            `PersistentStateMachine` gets one more second for each 50 MB of its state. If you
+            increase it, also increase the kill timeout of the process manager.
         disk_stall_timeout: a disk counts as hanging if a write takes longer than this. A leader
             with a hanging disk transfers its leadership without the usual waiting time (hold-down),
             even to a slow voter. A follower with a hanging disk stops responding to heartbeats, and
@@ -153,14 +154,16 @@ class Config:
             that is slightly behind then receives entries instead of the complete snapshot. The
             leader keeps more while a follower is catching up, up to `snapshot_keep_bytes`.
         snapshot_keep_bytes: maximum size of the entries before a snapshot that stay in the log.
-            Older ones are deleted, even if fewer than `snapshot_keep_entries` remain.
+            Older ones are deleted, even if fewer than `snapshot_keep_entries` remain. Increase it
+            if a follower needs one snapshot after another.
         state_check_interval: time between two comparisons of the members' states, if the state
             machine implements `digest`. 0 disables the comparisons. The data of a `State` class is
             compared more rarely if it is large, and earlier after a leader change.
         accept_state_difference_until: lets a node continue after a StateDiverged error, if the
             difference is intended. Set it to the log index that the error names. Up to this index,
             the state of the node may differ from the state that the members agreed on. A later
-            difference stops the node again. An index after the end of the log has no effect.
+            difference stops the node again. An index after the end of the log has no effect. **This
+            setting can change acknowledged data.**
         snapshot_chunk_bytes: size of the chunks in which a snapshot is sent.
         snapshot_timeout: time limit for sending one snapshot. Increase it for large states and slow
             networks.
@@ -171,7 +174,8 @@ class Config:
         learner_max_lag: a learner that lacks more committed entries than this cannot become a
             voter, except by force, because commits could have to wait for it.
         max_proposal_bytes: maximum size of a proposal. Larger ones fail with ProposalTooLarge. To
-            increase it, also increase `max_grpc_message_bytes`, on all nodes and clients.
+            increase it, also increase `max_grpc_message_bytes`, on all nodes and clients. A `Node`
+            needs at least the default, because each batch of transactions must fit.
         max_pending_requests: maximum number of proposals, reads or peer messages that wait for
             processing. Further proposals and reads fail with Overloaded. Further messages of peers
             are delayed. One caller of a `Service` gets half of this number.
