@@ -16,25 +16,12 @@ import grpc
 
 from benchmarks.load import PAYLOAD, Round, run_round
 from benchmarks.peers.etcd_calls import etcd_method
+from benchmarks.peers.store import Store
 from benchmarks.process import Setup, cpu, create_node, run_process, serve, state_of
 from examples.support.children import serve_commands
-from raftify import Client, State, Table, command, query
+from raftify import Client
 
 KEYS = [f"k{number:07}" for number in range(200)]
-
-
-class Store(State):
-    values: Table[str, bytes]
-    count: int = 0
-
-    @command
-    def put(self, key: str, value: bytes) -> None:
-        self.values[key] = value
-        self.count += 1
-
-    @query
-    def get(self, key: str) -> bytes:
-        return self.values[key]
 
 
 async def serve_client(

@@ -15,38 +15,13 @@ from contextlib import closing
 from datetime import UTC, datetime
 from pathlib import Path
 
-from pydantic import BaseModel, Field
-
 from benchmarks.load import Round, run_round
+from benchmarks.peers.fleet import PAGE_RECORDS, Device, Fleet
 from benchmarks.process import Setup, cpu, create_node, run_process, state_of
 from examples.support.children import Handler, serve_commands
-from raftify import Client, State, Table, command, query
+from raftify import Client
 
 BATCH_RECORDS = 500
-PAGE_RECORDS = 1000
-
-
-class Device(BaseModel):
-    serial: str = Field(min_length=3)
-    site: str
-    seen: datetime
-    tags: list[str]
-    load: float
-
-
-class Fleet(State):
-    devices: Table[str, Device]
-    added: int = 0
-
-    @command
-    def add(self, devices: list[Device]) -> None:
-        for device in devices:
-            self.devices[device.serial] = device
-        self.added += len(devices)
-
-    @query
-    def page(self, start: str) -> list[Device]:
-        return [device for _, device in self.devices.scan(start, limit=PAGE_RECORDS)]
 
 
 def serial_of(number: int) -> str:
