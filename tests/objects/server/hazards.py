@@ -13,6 +13,7 @@ import os
 import signal
 import sys
 from dataclasses import dataclass
+from importlib import import_module
 
 from raftify import Config, Node, State, Table, command, context
 from raftify.objects.server.node import ServedNode
@@ -103,4 +104,5 @@ async def main(address: str, data_dir: str, runner: str) -> None:
 
 if __name__ == "__main__":
     vars(cluster_finder).update(_LISTEN=0.15, _LISTEN_BEFORE_LEADING=0)  # a faster start
-    asyncio.run(main(*sys.argv[1:]))
+    # A child cannot import a class of `__main__`, so use this file as a module.
+    asyncio.run(import_module("hazards").main(*sys.argv[1:]))

@@ -17,6 +17,7 @@ import traceback
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -164,4 +165,5 @@ async def main(address: str, directory: str, mode: str) -> None:
 
 if __name__ == "__main__":
     vars(cluster_finder).update(_LISTEN=0.15, _LISTEN_BEFORE_LEADING=0)  # a faster start
-    asyncio.run(main(*sys.argv[1:]))
+    # A child cannot import a class of `__main__`, so use this file as a module.
+    asyncio.run(import_module("buggy").main(*sys.argv[1:]))
