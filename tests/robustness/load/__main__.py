@@ -7,7 +7,7 @@ seconds. In the last sixth of the time, one member after the other is killed or 
 restarted. Every few seconds, the program records memory, disk usage, descriptors, threads and tasks
 of the client and of each member with its child processes.
 
-It writes load-LAYER.csv, .png and .txt to bench-results. It exits with code 1 if
+It writes load-LAYER.csv and .txt to bench-results. It exits with code 1 if
 
 - a resource leak was detected (see `tests/robustness/load/growth.py`),
 - a read returned a wrong value (see `tests/robustness/load/register_checker.py`),
@@ -42,7 +42,6 @@ from examples.support.children import Child, Children, free_ports
 from raftify.concurrency.event_loop import new_event_loop
 from tests.robustness import process_metrics
 from tests.robustness.load.growth import MIN_SAMPLES, Finding, judge, judge_restarts
-from tests.robustness.load.plot import draw
 from tests.robustness.load.samples import SampleFile
 from tests.robustness.load.traffic import Traffic
 from tests.robustness.load.workloads import WORKLOADS, Workload
@@ -262,7 +261,6 @@ def report(
         f"{arguments.layer}: {arguments.minutes:g} minutes, {traffic.done['write']:,} writes, "
         f"{traffic.done['read']:,} reads, {features and features + ', '}{test.restarts} restarts"
     )
-    drawn = draw(samples, results / f"load-{arguments.layer}.png", title)
     steady, after = judge(samples), judge_restarts(samples, last)
     errors = [*errors, *(str(f) for f in (*steady, *after) if f.grown)]
     errors += check_load(samples, test.traffic, test.snapshots)
@@ -273,8 +271,7 @@ def report(
     lines += [str(f) for f in existing_metrics(steady)]
     lines += ["", "end of the steady phase -> end of the test, after the restarts:"]
     lines += [str(f) for f in after]
-    lines += ["", f"failed operations: {dict(traffic.errors) or 'none'}"]
-    lines += ["" if drawn else "no plot: matplotlib is not installed"]
+    lines += ["", f"failed operations: {dict(traffic.errors) or 'none'}", ""]
     lines += [f"FAILED {title}", *errors] if errors else [f"OK {title}"]
     text = "\n".join(lines)
     (results / f"load-{arguments.layer}.txt").write_text(text + "\n")

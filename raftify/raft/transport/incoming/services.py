@@ -59,8 +59,6 @@ CANCEL_STEP: Final = 50
 #: The standard key for the details of an error in the trailing metadata.
 _DETAILS_KEY: Final = "grpc-status-details-bin"
 StatusCode = grpc.StatusCode
-#: Returns the seconds until the deadline of a call, or None if it has none.
-_TimeRemaining = Callable[[], float | None]
 
 
 class StatusError(Exception):
@@ -94,9 +92,8 @@ class CallContext(Protocol):
 class GrpcCall:
     """The context that a method receives."""
 
-    def __init__(self, context: CallContext, time_remaining: _TimeRemaining) -> None:
+    def __init__(self, context: RpcContext) -> None:
         self._context = context
-        self._time_remaining = time_remaining
         self.read = context.read
         self.write = context.write
         self.auth_context = context.auth_context
@@ -116,7 +113,7 @@ class GrpcCall:
         # gRPC subtracts `time.time()` from the deadline, and a test can replace that function.
         if is_wall_clock_replaced():
             return default
-        remaining = self._time_remaining()
+        remaining: float | None = self._context.time_remaining()
         if remaining is None:
             return default
         return min(max(with_margin(remaining), 0.001), MAX_SECONDS)
@@ -307,7 +304,7 @@ class GrpcRouter(grpc.GenericRpcHandler):
             raise StatusError(StatusCode.UNIMPLEMENTED, f"raftify does not support {path!r:.200}")
         if method.is_short:
             await self._servicer.take_turn(context)
-        call = GrpcCall(context, context.time_remaining)
+        call = GrpcCall(context)
         request = await read_single(context.read)
         if not method.writes_stream:
             self._unary_calls[task] = call
