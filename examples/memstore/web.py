@@ -58,7 +58,7 @@ def http_status(error: errors.RaftifyError) -> HTTPStatus:
             return HTTPStatus.BAD_REQUEST
         case errors.ProposalTooLarge():
             return HTTPStatus.REQUEST_ENTITY_TOO_LARGE
-        case errors.RejectEntry() | errors.ConfChangeRejected() | errors.TransferRejected():
+        case errors.RejectEntry() | errors.ConfChangeRejected():
             return HTTPStatus.CONFLICT
         case errors.OutcomeUnknown() | errors.NodeStopped():  # the request may still take effect
             return HTTPStatus.GATEWAY_TIMEOUT

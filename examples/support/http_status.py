@@ -19,7 +19,6 @@ from raftify.errors import (
     Rejected,
     RejectEntry,
     SnapshotTemporarilyUnavailable,
-    TransferRejected,
 )
 
 #: The first matching class determines the status.
@@ -30,7 +29,6 @@ _STATUS: Final[tuple[tuple[type[RaftifyError], HTTPStatus], ...]] = (
     (QuotaExceeded, HTTPStatus.INSUFFICIENT_STORAGE),
     (ConfChangeRejected, HTTPStatus.CONFLICT),
     (JoinRejected, HTTPStatus.CONFLICT),
-    (TransferRejected, HTTPStatus.CONFLICT),
     # A retry would fail again.
     (QueryFailed, HTTPStatus.INTERNAL_SERVER_ERROR),
     # The request may have taken effect, or may still do so.

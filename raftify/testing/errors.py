@@ -8,4 +8,5 @@ class CheckFailed(AssertionError):
 
     `raftify.testing.check_releases` raises it with the releases that could not upgrade.
     `raftify.testing.history` raises it with the operations that violate a guarantee.
+    `raftify.testing.fault_injection` raises it for each check of a run that has no own class.
     """

@@ -79,7 +79,7 @@ async def test_errors_have_a_json_body_and_a_status(tmp_path: Path) -> None:
         assert await error_of("PUT", "/store/k", b"\xff") == (400, "BadRequest")
         assert await error_of("PUT", "/store/k", b"x" * (17 << 20)) == (413, "ProposalTooLarge")
         assert await error_of("POST", "/transfer_leader/x") == (400, "BadRequest")
-        assert await error_of("POST", "/transfer_leader/9") == (409, "TransferRejected")
+        assert await error_of("POST", "/transfer_leader/9") == (409, "ConfChangeRejected")
         assert await error_of("POST", "/leave") == (409, "ConfChangeRejected")
         await node.put("k", "v")
 

@@ -627,7 +627,7 @@ class RaftServiceClient(MembershipChanges):
             node_id: by default a healthy voter that has caught up.
 
         Raises:
-            TransferRejected: the node is not a voter, or no other voter is active.
+            ConfChangeRejected: the node is not a voter, or no other voter is active.
             OutcomeUnknown: the node did not become leader in time; see `Raft.transfer_leader`.
         """
         if node_id is not None:

@@ -18,7 +18,6 @@ from raftify.testing.fault_injection.context import (
     Actor,
     Fault,
     RunContext,
-    SimulationFailed,
     sleep_until_end,
 )
 from raftify.testing.fault_injection.program import main
@@ -31,7 +30,6 @@ __all__ = [
     "Fault",
     "RunContext",
     "RunReport",
-    "SimulationFailed",
     "Workload",
     "default_actors",
     "main",

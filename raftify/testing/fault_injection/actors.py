@@ -17,11 +17,11 @@ from raftify.errors import (
 )
 from raftify.raft.api.raft import Raft
 from raftify.raft.client.client import RaftServiceClient
+from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import (
     Actor,
     MachineState,
     RunContext,
-    SimulationFailed,
     error_name,
     sleep_until_end,
 )
@@ -329,12 +329,12 @@ class FinalChecks(Actor):
         for node in members:
             call = await client.write(node, 10.0, must_succeed=True)
             if call.outcome is not Outcome.OK:
-                raise SimulationFailed(f"a write at {node} failed after recovery")
+                raise CheckFailed(f"a write at {node} failed after recovery")
             operation = context.workload.draw_read(client.random)
             if operation is not None:
                 call = await client.read(node, operation, 10.0)
                 if call.outcome is not Outcome.OK:
-                    raise SimulationFailed(f"a read at {node} failed after recovery")
+                    raise CheckFailed(f"a read at {node} failed after recovery")
         await client.close()
         index = await context.cluster.converge()
         for node in members:
@@ -351,24 +351,24 @@ def check_nodes(context: RunContext, members: list[SimulatedNode]) -> None:
     """Check that all members have the same log, membership and state.
 
     Raises:
-        SimulationFailed: they differ, or a member does not run.
+        CheckFailed: they differ, or a member does not run.
     """
     first = members[0]
     for node in members:
         core, first_core = node.view.raft, first.view.raft
         if core is None or first_core is None:
-            raise SimulationFailed(f"{node if core is None else first} does not run after recovery")
+            raise CheckFailed(f"{node if core is None else first} does not run after recovery")
         ends = [(c.raft_log.last_index(), c.raft_log.last_term()) for c in (core, first_core)]
         if ends[0] != ends[1]:
-            raise SimulationFailed(f"the logs of {node} and {first} end at {ends[0]} and {ends[1]}")
+            raise CheckFailed(f"the logs of {node} and {first} end at {ends[0]} and {ends[1]}")
         if node.runtime.state.membership != first.runtime.state.membership:
-            raise SimulationFailed(
+            raise CheckFailed(
                 f"{node} has {node.runtime.state.membership}, but {first} has "
                 f"{first.runtime.state.membership}"
             )
         state = context.workload.state
         if state(node.machine) != state(first.machine):
-            raise SimulationFailed(
+            raise CheckFailed(
                 f"the states of {node} and {first} differ: {state(node.machine)!r} and "
                 f"{state(first.machine)!r}"
             )
@@ -415,7 +415,7 @@ def _check_applied(context: RunContext, applied: list[Hashable]) -> None:
     )
     unknown = set(applied) - {operation.input for operation in by_number}
     if unknown:
-        raise SimulationFailed(f"applied, but never proposed: {sorted(map(str, unknown))}")
+        raise CheckFailed(f"applied, but never proposed: {sorted(map(str, unknown))}")
 
 
 def _numbered(number: int, operation: Operation) -> Operation:
@@ -423,5 +423,5 @@ def _numbered(number: int, operation: Operation) -> Operation:
     outcome = operation.outcome
     returned = operation.returned
     if returned is None and outcome is not Outcome.UNKNOWN:
-        raise SimulationFailed(f"write {operation.input} has a result, but no end time")
+        raise CheckFailed(f"write {operation.input} has a result, but no end time")
     return Operation(operation.client, number, None, operation.called, returned, outcome)

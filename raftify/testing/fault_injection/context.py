@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 from raftify.core.config import RaftConfig, ReadOnlyOption
 from raftify.errors import ConfigError, RaftifyError
 from raftify.raft.config import Config
+from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.workload import Workload
 from raftify.testing.history.recorder import Call, Recorder
 from raftify.testing.invariants import AllInvariants
@@ -161,10 +162,6 @@ def draw_node_config(random: Random, run_config: RunConfig) -> Config:
         if run_config.archive_logs
         else Config.compacted_log_size_threshold,
     )
-
-
-class SimulationFailed(AssertionError):
-    """A check of the run failed that is not an invariant."""
 
 
 class NotPossible(Exception):
@@ -415,8 +412,8 @@ class RunContext:
         self.success_times.append(self.now)
 
     def fail(self, reason: str, cause: BaseException | None = None) -> None:
-        """End the run with `SimulationFailed`."""
-        failure = SimulationFailed(reason)
+        """End the run with `CheckFailed`."""
+        failure = CheckFailed(reason)
         failure.__cause__ = cause
         self.cluster.loop.fail(failure)
 

@@ -13,13 +13,13 @@ from random import Random
 from raftify.errors import RaftifyError
 from raftify.raft.peers import Membership
 from raftify.raft.state_machine import AbstractStateMachine
+from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.actors import default_actors
 from raftify.testing.fault_injection.context import (
     Actor,
     Fault,
     RunConfig,
     RunContext,
-    SimulationFailed,
     draw_node_config,
     draw_run_config,
 )
@@ -185,8 +185,7 @@ def run_seed(
     Raises:
         ConfigError: an argument is invalid.
         InvariantFailure: an invariant was violated.
-        SimulationFailed: another check failed, or a node ended with an unexpected error.
-        CheckFailed: the history violates a session guarantee.
+        CheckFailed: another check failed, or a node ended with an unexpected error.
         NotLinearizable: the history is not linearizable.
         Inconclusive: the linearizability check exceeded its limit.
         Exception: any other error of a node or of the simulator. The notes of all exceptions
@@ -330,13 +329,13 @@ async def _wait_for(tasks: Collection[asyncio.Task[None]], kind: str) -> None:
     """Wait until all `tasks` have ended.
 
     Raises:
-        SimulationFailed: a task did not end within a minute, although all faults have ended.
+        CheckFailed: a task did not end within a minute, although all faults have ended.
     """
     if not tasks:
         return
     done, pending = await asyncio.wait(tasks, timeout=_TASK_TIMEOUT)
     if pending:
-        raise SimulationFailed(
+        raise CheckFailed(
             f"{kind} did not end within {_TASK_TIMEOUT:g} s after the last fault: {pending}"
         )
     for task in done:
@@ -347,7 +346,7 @@ async def _wait_for_recovery(context: RunContext) -> list[SimulatedNode]:
     """Wait until one node leads and all members have the same log. Return the members.
 
     Raises:
-        SimulationFailed: the cluster did not recover in time.
+        CheckFailed: the cluster did not recover in time.
     """
     cluster = context.cluster
     try:
@@ -356,7 +355,7 @@ async def _wait_for_recovery(context: RunContext) -> list[SimulatedNode]:
             await _wait_for_members(cluster)
             await cluster.converge(RECOVERY_TIMEOUT)
     except TimeoutError:
-        raise SimulationFailed(
+        raise CheckFailed(
             f"the cluster did not recover within {RECOVERY_TIMEOUT:g} s after the last fault: "
             + "; ".join(_describe(node) for node in cluster.nodes.values())
         ) from None

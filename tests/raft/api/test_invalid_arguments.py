@@ -17,7 +17,6 @@ from raftify.errors import (
     RaftifyError,
     StorageError,
     StorageLocked,
-    TransferRejected,
 )
 from raftify.raft.api.raft import Raft
 from raftify.raft.client import create_client
@@ -165,7 +164,7 @@ async def test_invalid_requests_are_rejected(tmp_path: Path) -> None:
             await raft.change_config("add 7")  # type: ignore[arg-type]  # invalid on purpose
         with pytest.raises(ConfigError, match="bytes"):
             await raft.propose(None)  # type: ignore[arg-type]  # likewise
-        with pytest.raises(TransferRejected, match="node 9 is not a member"):
+        with pytest.raises(ConfChangeRejected, match="node 9 is not a member"):
             await raft.transfer_leader(9)
         with pytest.raises(ConfigError, match="address"):
             await raft.change_config(ConfChangeV2(changes=(add,)), {7: "nowhere"})

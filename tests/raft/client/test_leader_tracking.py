@@ -25,7 +25,6 @@ from raftify.errors import (
     ProposalTooLarge,
     RaftifyError,
     StateMachineError,
-    TransferRejected,
     TransportError,
 )
 from raftify.raft.client import RaftServiceClient
@@ -480,7 +479,6 @@ async def test_a_read_without_a_response_raises_deadline_exceeded() -> None:
         ProposalTooLarge("17 MiB"),
         ConfChangeRejected("no"),
         PendingConfChange("another is under way"),
-        TransferRejected("lags"),
         StateMachineError("apply raised", index=5),
     ],
     ids=lambda error: type(error).__name__,

@@ -182,10 +182,10 @@ REQUESTS: Final[Mapping[str, Mapping[str, tuple[bytes, str]]]] = {
         ),
     },
     "TransferLeader": {
-        "empty": (b"", "TransferRejected"),
+        "empty": (b"", "ConfChangeRejected"),
         "to a non-member": (
             pb.TransferLeaderRequest(to=FAR).SerializeToString(),
-            "TransferRejected",
+            "ConfChangeRejected",
         ),
     },
     "SnapshotTurn": {"empty": (b"", "PermissionDenied")},

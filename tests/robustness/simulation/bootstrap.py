@@ -9,7 +9,8 @@ from typing import NamedTuple
 
 from raftify.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, PeerUnreachable
 from raftify.raft.peers import Membership, Peers
-from raftify.testing.fault_injection.context import RunContext, SimulationFailed
+from raftify.testing.errors import CheckFailed
+from raftify.testing.fault_injection.context import RunContext
 from raftify.testing.simulation.node import SimulatedNode
 
 #: Timeout of one call of `initialize`, and of the whole bootstrap.
@@ -58,7 +59,7 @@ async def bootstrap_cluster(context: RunContext) -> None:
     """Bootstrap the cluster according to its plan, and wait for a leader.
 
     Raises:
-        SimulationFailed: a node behaved differently than documented.
+        CheckFailed: a node behaved differently than documented.
     """
     config, cluster = context.config, context.cluster
     plan = draw_bootstrap(config.seed, config.size)
@@ -71,7 +72,7 @@ async def bootstrap_cluster(context: RunContext) -> None:
         await cluster.start(config.size, learners=plan.learners, first_leader=plan.first_leader)
         leader = context.find_leader()
         if plan.first_leader and (leader is None or leader.id != plan.first_leader):
-            raise SimulationFailed(f"first_leader is {plan.first_leader}, but {leader} was elected")
+            raise CheckFailed(f"first_leader is {plan.first_leader}, but {leader} was elected")
     else:
         await cluster.start(1)
         together = plan.method is BootstrapMethod.JOIN_TOGETHER
@@ -111,7 +112,7 @@ async def _initialize(context: RunContext, random: Random, learners: int) -> Non
     for node in nodes:
         state = node.runtime.state
         if state.term or state.leader_id or state.membership.peers:
-            raise SimulationFailed(
+            raise CheckFailed(
                 f"{node} has {state.membership} in term {state.term} before `initialize`"
             )
     selected = random.sample(nodes[:size], random.choice([1, 1, min(2, size)]))
@@ -142,12 +143,12 @@ async def _initialize_at(
         break
     addresses = {i: peer.address for i, peer in membership.peers.items()}
     if addresses != {i: peer.address for i, peer in peers.items()}:
-        raise SimulationFailed(f"{node} was initialized with {peers}, but has {addresses}")
+        raise CheckFailed(f"{node} was initialized with {peers}, but has {addresses}")
     if random.random() < 0.3:
         node.crash()
         node.start()
         if not node.runtime.state.membership.is_member(node.id):
-            raise SimulationFailed(f"{node} was initialized, but lost its membership in a crash")
+            raise CheckFailed(f"{node} was initialized, but lost its membership in a crash")
 
 
 async def _call_initialize(

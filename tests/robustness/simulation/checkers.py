@@ -14,7 +14,8 @@ from raftify.raft.api.leader_tasks import LeaderTask
 from raftify.raft.peers import Membership
 from raftify.raft.storage.history.log_archive import ArchiveReader
 from raftify.raft.storage.log_state import BOOTSTRAP_INDEX
-from raftify.testing.fault_injection.context import Actor, RunContext, SimulationFailed
+from raftify.testing.errors import CheckFailed
+from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.fault_injection.runner import RECOVERY_TIMEOUT
 from raftify.testing.simulation.node import CRASH, SimulatedNode
 from raftify.testing.simulation.observer import InvariantFailure, NodeView, Observer
@@ -95,7 +96,7 @@ class LeaderTaskChecker(Actor, Observer):
                 return
             self.context.observations["leader task closed"] += 1
             if node.id in self._active and node.start_count == start_count:
-                raise SimulationFailed(
+                raise CheckFailed(
                     f"{node} closed its leader task, but still executes {self._active[node.id]}"
                 )
 
@@ -103,7 +104,7 @@ class LeaderTaskChecker(Actor, Observer):
         """Check that only the leader executes its task.
 
         Raises:
-            SimulationFailed: this is not the case within `RECOVERY_TIMEOUT`.
+            CheckFailed: this is not the case within `RECOVERY_TIMEOUT`.
         """
         leader = await self.context.cluster.leader()
 
@@ -114,7 +115,7 @@ class LeaderTaskChecker(Actor, Observer):
         try:
             await self.context.cluster.until(only_leader_is_active, RECOVERY_TIMEOUT)
         except TimeoutError:
-            raise SimulationFailed(
+            raise CheckFailed(
                 f"{leader} is leader, but the active leader tasks are {self._active}"
             ) from None
 
@@ -318,7 +319,7 @@ class ArchiveChecker(Actor, Observer):
         """Read the archives of all members.
 
         Raises:
-            SimulationFailed: an entry is missing, or differs from the committed one.
+            CheckFailed: an entry is missing, or differs from the committed one.
             StorageError: an archive cannot be read.
         """
         for node in members:
@@ -331,7 +332,7 @@ class ArchiveChecker(Actor, Observer):
             self.context.observations["archived entries"] += 1
             committed = self._committed.get(entry.index)
             if committed is not None and committed != (entry.term, entry.data):
-                raise SimulationFailed(f"{node} archived {entry}, but committed was {committed}")
+                raise CheckFailed(f"{node} archived {entry}, but committed was {committed}")
             self._check_gap(node, next_index, min(entry.index, first_index))
             next_index = entry.index + 1
         self._check_gap(node, next_index, first_index)
@@ -339,7 +340,7 @@ class ArchiveChecker(Actor, Observer):
     def _check_gap(self, node: SimulatedNode, low: int, high: int) -> None:
         """Check that `[low, high)` is empty or covered by a snapshot that was sent to `node`."""
         if low < high and high - 1 not in self._snapshots.get(node.id, ()):
-            raise SimulationFailed(
+            raise CheckFailed(
                 f"neither the log nor the archive of {node} has the entries [{low}, {high})"
             )
 

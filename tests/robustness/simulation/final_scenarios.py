@@ -11,7 +11,8 @@ from random import Random
 from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, StorageError
 from raftify.raft.node.start.open_store import prepare_store
 from raftify.raft.peers import Address
-from raftify.testing.fault_injection.context import Actor, RunContext, SimulationFailed
+from raftify.testing.errors import CheckFailed
+from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation.cluster import SimulatedCluster
 from raftify.testing.simulation.node import SimulatedNode
@@ -53,7 +54,7 @@ async def disaster_recovery(context: RunContext, members: list[SimulatedNode]) -
     """Bootstrap a new cluster from a snapshot of one of `members`, and let others join it.
 
     Raises:
-        SimulationFailed: the new cluster has another state than the snapshot, its nodes differ, or
+        CheckFailed: the new cluster has another state than the snapshot, its nodes differ, or
             a restart begins with the snapshot again.
     """
     random = Random(f"{context.config.seed}/refounding")
@@ -62,7 +63,7 @@ async def disaster_recovery(context: RunContext, members: list[SimulatedNode]) -
     index = await source.raft.make_snapshot(timeout=_TIMEOUT)
     # A comparison of the states can append an entry at any time.
     if index < applied:
-        raise SimulationFailed(f"{source} is idle, but its snapshot ends at {index}")
+        raise CheckFailed(f"{source} is idle, but its snapshot ends at {index}")
     context.count_milestone("disaster recovery from a snapshot")
     cluster = _create_cluster(context)
     with tempfile.TemporaryDirectory(prefix="raftify-simulation-") as directory:
@@ -91,7 +92,7 @@ async def disaster_recovery(context: RunContext, members: list[SimulatedNode]) -
     await cluster.leader()
     await node.raft.read_index(timeout=_TIMEOUT)
     if context.workload.state(node.machine) != state:
-        raise SimulationFailed(f"{node} started from a snapshot, but has another state")
+        raise CheckFailed(f"{node} started from a snapshot, but has another state")
     await _check_new_cluster(context, cluster, random)
 
 
@@ -145,7 +146,7 @@ def _check_bootstraps_once(node: SimulatedNode) -> None:
         node.start()
     except ConfigError:
         return
-    raise SimulationFailed(f"{node} has a log, but started from the snapshot again")
+    raise CheckFailed(f"{node} has a log, but started from the snapshot again")
 
 
 async def _check_new_cluster(
@@ -163,11 +164,11 @@ async def _check_new_cluster(
     await cluster.converge()
     states = [context.workload.state(node.machine) for node in cluster.running()]
     if any(state != states[0] for state in states):
-        raise SimulationFailed("the nodes of the cluster have different states after the recovery")
+        raise CheckFailed("the nodes of the cluster have different states after the recovery")
     for node in cluster.running():
         await node.stop()
     if cluster.leftover_tasks:
-        raise SimulationFailed("; ".join(cluster.leftover_tasks))
+        raise CheckFailed("; ".join(cluster.leftover_tasks))
 
 
 # Checks of the leader
@@ -186,7 +187,7 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     voters, and `check_quorum` on all nodes (thesis section 6.2). Otherwise it counts as skipped.
 
     Raises:
-        SimulationFailed: the leader or the term changed, or the transfer succeeded.
+        CheckFailed: the leader or the term changed, or the transfer succeeded.
     """
     # The losses of earlier faults count for ten probes, and can cause a transfer.
     await context.cluster.until(lambda: not any(map(_has_bad_link, context.running())))
@@ -214,11 +215,11 @@ async def check_leader_stays(context: RunContext, random: Random) -> None:
     except OutcomeUnknown:
         pass
     else:
-        raise SimulationFailed(f"{leader} cannot reach {voter}, but reports a transfer to it")
+        raise CheckFailed(f"{leader} cannot reach {voter}, but reports a transfer to it")
     await asyncio.sleep(_PARTITION_TIMEOUTS * context.election_timeout(leader))
     context.cluster.network.reconnect(leader.name, voter.name)
     if not leader.leads or leader.runtime.state.term != term:
-        raise SimulationFailed(f"{leader} lost leadership because it could not reach {voter}")
+        raise CheckFailed(f"{leader} lost leadership because it could not reach {voter}")
     await context.cluster.converge()
 
 
@@ -228,7 +229,7 @@ async def check_planned_leader_exit(context: RunContext, random: Random) -> None
     Counted as skipped if the remaining voters could not elect a leader.
 
     Raises:
-        SimulationFailed: the cluster had no leader for too long, as after a crash.
+        CheckFailed: the cluster had no leader for too long, as after a crash.
     """
     leader = await context.cluster.leader()
     config = context.cluster.config_of(leader)
@@ -248,7 +249,7 @@ async def check_planned_leader_exit(context: RunContext, random: Random) -> None
     seconds = await _longest_time_without_leader(context, leader, leader_exit, timeout)
     await leader_exit
     if seconds > _MAX_TIMEOUTS_WITHOUT_LEADER * timeout:
-        raise SimulationFailed(
+        raise CheckFailed(
             f"there was no leader for {seconds:.2f} s after {leader} "
             f"{'left' if leaves else 'stopped'}: the election timeout is {timeout:g} s"
         )

@@ -18,7 +18,7 @@ from raftify.raft.node.shared.state import NodeState
 from raftify.raft.node.status.metrics import MetricsCollector
 from raftify.raft.storage.history.log_archive import LogArchive
 from raftify.raft.wire.report import Metrics
-from raftify.testing.fault_injection import SimulationFailed
+from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import draw_run_config
 from raftify.testing.invariants.base import Configurations
 from raftify.testing.simulation import InvariantFailure
@@ -147,7 +147,7 @@ def leader_task_starts_on_followers(patch: pytest.MonkeyPatch) -> None:
 )
 def test_broken_api_is_found(monkeypatch: pytest.MonkeyPatch, patch: Patch, message: str) -> None:
     patch(monkeypatch)
-    with pytest.raises((SimulationFailed, InvariantFailure), match=message):
+    with pytest.raises((CheckFailed, InvariantFailure), match=message):
         run_all([f"promise {seed}" for seed in range(5)], seconds=15, faults=())
 
 
@@ -162,7 +162,7 @@ def test_missing_entries_in_archive_are_found(monkeypatch: pytest.MonkeyPatch) -
 
     monkeypatch.setattr(LogArchive, "append", append_every_second)
     seeds = [f"hole {i}" for i in range(40) if draw_run_config(f"hole {i}").archive_logs]
-    with pytest.raises(SimulationFailed, match="neither the log nor the archive"):
+    with pytest.raises(CheckFailed, match="neither the log nor the archive"):
         run_all(seeds[:8], seconds=2, faults=())
 
 

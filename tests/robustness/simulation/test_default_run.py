@@ -19,7 +19,6 @@ from raftify.testing.fault_injection import (
     Actor,
     RunContext,
     RunReport,
-    SimulationFailed,
     actors,
     default_actors,
     run_seed,
@@ -82,7 +81,7 @@ def test_actor_that_does_not_return_is_reported() -> None:
         async def run(self) -> None:
             await asyncio.sleep(1000)
 
-    with pytest.raises(SimulationFailed, match="did not end within 60 s after the last fault"):
+    with pytest.raises(CheckFailed, match="did not end within 60 s after the last fault"):
         run_seed(
             1,
             size=1,

@@ -15,7 +15,8 @@ from raftify.raft.api import join_leave
 from raftify.raft.config import Config
 from raftify.raft.node.membership import monitor as membership_monitor
 from raftify.raft.peers import Membership, Peer
-from raftify.testing.fault_injection import RunContext, SimulationFailed
+from raftify.testing.errors import CheckFailed
+from raftify.testing.fault_injection import RunContext
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.simulation import InvariantFailure, SimulatedCluster, simulate
 from tests.robustness.simulation.checkers import RemovalChecker
@@ -145,7 +146,7 @@ def test_skipped_checks_of_leader_are_counted() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_exit_of_leader_without_transfer_is_found(seed: int) -> None:
-    with pytest.raises(SimulationFailed, match="there was no leader for"):
+    with pytest.raises(CheckFailed, match="there was no leader for"):
         run_leader_exit(3, seed, transfer=False)
 
 
@@ -169,7 +170,7 @@ def test_message_that_deposes_leader_is_found(monkeypatch: pytest.MonkeyPatch) -
         monkeypatch.setattr(membership_monitor, "_OLDEST_TERM", 1000)
         await isolate_voter_from_leader(context)
 
-    with pytest.raises(SimulationFailed, match="lost leadership because it could not reach"):
+    with pytest.raises(CheckFailed, match="lost leadership because it could not reach"):
         run_scenario(3, 0, scenario, WITHOUT_PRE_VOTE)
 
 

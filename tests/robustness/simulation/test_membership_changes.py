@@ -12,7 +12,7 @@ import pytest
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import PendingConfChange, RaftifyError
-from raftify.testing.fault_injection import SimulationFailed
+from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import InvariantFailure, SimulatedCluster, simulate
@@ -112,7 +112,7 @@ def test_joint_configuration_that_is_not_left_automatically_is_found(
     monkeypatch.setattr(
         RaftCore, "commit_apply", lambda self, applied: self.raft_log.applied_to(applied)
     )
-    with pytest.raises(SimulationFailed, match="membership changes were not completed"):
+    with pytest.raises(CheckFailed, match="membership changes were not completed"):
         simulate(scenario, machine=Store, seed=1)
 
 

@@ -115,5 +115,7 @@ def test_old_value_of_lease_read_is_found() -> None:
                 membership_changes=False,
             )
 
-    with pytest.raises((CheckFailed, NotLinearizable)):
+    with pytest.raises(
+        (CheckFailed, NotLinearizable), match=r"read your writes|monotonic|lineariz"
+    ):
         run_all()

@@ -50,7 +50,7 @@ from typing import Final
 
 from raftify.concurrency.tasks import Deadline
 from raftify.core.types import INVALID_ID, Role
-from raftify.errors import NotLeader, OutcomeUnknown, RaftifyError, TransferRejected
+from raftify.errors import ConfChangeRejected, NotLeader, OutcomeUnknown, RaftifyError
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.peers import label_of
 from raftify.raft.wire.report import MemberHealth
@@ -156,7 +156,7 @@ class LeaderTransfer:
         With `to` 0, use `choose`.
 
         Raises:
-            TransferRejected: `to` is not a voter or is stopping, or no other voter is active.
+            ConfChangeRejected: `to` is not a voter or is stopping, or no other voter is active.
             OutcomeUnknown: `to` did not become leader within one election timeout (more if the
                 disks are slow), or another node was elected.
             DeadlineExceeded: not finished within `timeout` seconds.
@@ -233,20 +233,20 @@ class LeaderTransfer:
         return node_id in self._activity.stopping and self._activity.version_of(node_id) is not None
 
     def _check_target(self, to: int) -> None:
-        """Raise TransferRejected if `to` cannot become leader. 0 means that no voter was found."""
+        """Raise ConfChangeRejected if `to` cannot become leader. 0 means that no voter was found."""
         state = self._state
         if not to:
-            raise TransferRejected(
+            raise ConfChangeRejected(
                 "no other voter was active within the last election timeout, so none can "
                 "become leader: start or add one first"
             )
         if to not in state.membership.conf_state.voters:
             role = "voter" if to in state.membership.peers else "member"
-            raise TransferRejected(
+            raise ConfChangeRejected(
                 f"{label_of(state.membership, to)} is not a {role}, so it cannot lead"
             )
         if self._is_stopping(to):
-            raise TransferRejected(
+            raise ConfChangeRejected(
                 f"{label_of(state.membership, to)} is stopping, so it cannot lead: choose "
                 "another voter, or wait for its restart"
             )

@@ -10,7 +10,7 @@ from typing import Any, cast
 import pytest
 
 from raftify.core.types import ConfState
-from raftify.errors import TransferRejected
+from raftify.errors import ConfChangeRejected
 from raftify.raft.config import Config
 from raftify.raft.node.leader.leader_transfer import LeaderTransfer
 from raftify.raft.node.shared.context import NodeContext
@@ -34,7 +34,7 @@ class RejectingExecutor:
         future = asyncio.get_running_loop().create_future()
         act(future, 0.0)
         self.calls.append((await future, timeout))
-        raise TransferRejected("rejected by the test")
+        raise ConfChangeRejected("rejected by the test")
 
 
 def make_transfer(
@@ -118,11 +118,11 @@ async def test_transfer_to_best_does_nothing_without_an_active_voter() -> None:
 
 async def test_without_an_id_the_most_up_to_date_voter_is_chosen() -> None:
     executor = RejectingExecutor()
-    with pytest.raises(TransferRejected, match="rejected by the test"):
+    with pytest.raises(ConfChangeRejected, match="rejected by the test"):
         await make_transfer(executor).transfer(0, timeout=1)
     assert executor.calls == [(2, 1)]
 
 
 async def test_transfer_fails_without_an_active_voter() -> None:
-    with pytest.raises(TransferRejected, match=r"no other voter was active .* start or add one"):
+    with pytest.raises(ConfChangeRejected, match=r"no other voter was active .* start or add one"):
         await make_transfer(RejectingExecutor(), {1: 9, 6: 8}).transfer(0, timeout=1)

@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 
 from raftify.core.types import Role
-from raftify.errors import ConfigError, NodeStopped, OutcomeUnknown, TransferRejected
+from raftify.errors import ConfChangeRejected, ConfigError, NodeStopped, OutcomeUnknown
 from raftify.raft.api.raft import Raft
 from raftify.raft.service import Service
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
@@ -217,7 +217,7 @@ async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
     await leader.call(lambda raft: raft.extension.leadership(term).transfer([node.id]))
     assert (cluster.now, leader.runtime.state.term) == (began, term)
     assert node.id not in leader.raft.extension.leadership(term).versions()
-    with pytest.raises(TransferRejected, match="is stopping"):
+    with pytest.raises(ConfChangeRejected, match="is stopping"):
         await leader.raft.transfer_leader(node.id)
 
     await stopping
@@ -290,6 +290,6 @@ async def test_a_transfer_without_a_target_selects_the_best_voter(
 @simulated(1)
 async def test_a_single_node_cannot_transfer_leadership(cluster: SimulatedCluster) -> None:
     leader = await cluster.leader()
-    with pytest.raises(TransferRejected, match="none can become leader"):
+    with pytest.raises(ConfChangeRejected, match="none can become leader"):
         await leader.raft.transfer_leader()
     await leader.raft.propose(b"x")

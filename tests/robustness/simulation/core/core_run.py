@@ -33,8 +33,8 @@ from raftify.core.types import (
 )
 from raftify.errors import ConfChangeRejected, MalformedMessage, Rejected
 from raftify.raft.node.loop.conf_applier import decode_change
+from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import (
-    SimulationFailed,
     draw_node_config,
     draw_run_config,
 )
@@ -144,18 +144,18 @@ class CoreNode:
         entries = self._run.invariants.tracker.committed.by_index
         for index in range(max(self.applied + 1, first_index), committed + 1):
             if is_conf_change(entries[index].entry):
-                raise SimulationFailed(f"{self.name} campaigns before it has applied {index}")
+                raise CheckFailed(f"{self.name} campaigns before it has applied {index}")
 
     def _check_transfer(self, target: CoreNode, last_index: int, sent: int) -> None:
         """Check thesis section 3.10 after a call that began with this index and these messages."""
         core = self.raft
         if self.raw.last_index > last_index:
-            raise SimulationFailed(f"{self.name} has appended an entry during a leader transfer")
+            raise CheckFailed(f"{self.name} has appended an entry during a leader transfer")
         if self._transfer_ticks >= core.election_timeout:
-            raise SimulationFailed(f"{self.name} has not aborted a transfer after its timeout")
+            raise CheckFailed(f"{self.name} has not aborted a transfer after its timeout")
         is_behind = target.raw.term <= core.term and target.raw.last_index < last_index
         if is_behind and any(m.msg_type is MessageType.TIMEOUT_NOW for m in core.msgs[sent:]):
-            raise SimulationFailed(f"{self.name} lets {target.name} campaign without all entries")
+            raise CheckFailed(f"{self.name} lets {target.name} campaign without all entries")
 
     def step(self, message: Message) -> None:
         self._run.invariants.on_receive(self, message)
@@ -491,7 +491,7 @@ class CoreRun:
         """End all faults. All members must then have the same committed log.
 
         Raises:
-            SimulationFailed: they do not agree after `_MAX_ROUNDS` rounds.
+            CheckFailed: they do not agree after `_MAX_ROUNDS` rounds.
         """
         self._blocked.clear()
         for node in self.nodes.values():
@@ -511,7 +511,7 @@ class CoreRun:
             if self._agree(members):
                 return
         states = "; ".join(f"{node.name} {node.raft.raft_log}" for node in self.nodes.values())
-        raise SimulationFailed(f"the members do not agree after the last fault: {states}")
+        raise CheckFailed(f"the members do not agree after the last fault: {states}")
 
     def _members(self) -> set[int]:
         last = max(self.nodes.values(), key=lambda node: node.applied)

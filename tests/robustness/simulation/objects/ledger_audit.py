@@ -88,7 +88,7 @@ class LedgerState:
 
 
 class LedgerAudit:
-    """Follows the log and the callers of one run. Its methods raise SimulationFailed.
+    """Follows the log and the callers of one run. Its methods raise CheckFailed.
 
     Attributes:
         state: after the last entry.
