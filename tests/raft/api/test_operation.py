@@ -6,7 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from raftify import Message, MessageType, create_client
+from raftify import create_client
+from raftify.core import Message, MessageType
 from raftify.errors import ConfigError, DeadlineExceeded, NotLeader, QueryFailed, RaftifyError
 from tests.support.local_cluster import LocalCluster
 from tests.support.machines import PlainTally, Tally
