@@ -31,6 +31,7 @@ from raftify.errors.text import line_logger
 from raftify.objects.api.caller import S
 from raftify.objects.api.json_rpc import serve_json
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
+from raftify.objects.state.bases.locks import Locks
 from raftify.objects.store.replica import Replica
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.api.raft import Raft
@@ -176,7 +177,8 @@ class Node(Member[S]):
                 if self._pause_jobs:
                     service.pause_jobs()
                 self._monitor.follow(raft.monitor)
-                if is_first_start and replica.lacks_isolation:
+                has_user_code = self._definition.kind is not Locks
+                if is_first_start and replica.lacks_isolation and has_user_code:
                     service.advise_isolation()
                 async with serve_json(raft, self._definition):
                     try:

@@ -233,7 +233,7 @@ class LeaderTransfer:
         return node_id in self._activity.stopping and self._activity.version_of(node_id) is not None
 
     def _check_target(self, to: int) -> None:
-        """Raise ConfChangeRejected if `to` cannot become leader. 0 means that no voter was found."""
+        """Raise ConfChangeRejected if `to` cannot lead. 0 means that no voter was found."""
         state = self._state
         if not to:
             raise ConfChangeRejected(
