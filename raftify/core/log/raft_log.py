@@ -41,7 +41,7 @@ class RaftLog:
         "unstable",
     )
 
-    def __init__(self, store: Storage, max_apply_unpersisted_log_limit: int = 0) -> None:
+    def __init__(self, store: Storage) -> None:
         self.store = store
         first_index = store.first_index()
         last_index = store.last_index()
@@ -49,7 +49,7 @@ class RaftLog:
         self.persisted = last_index
         self.applied = first_index - 1
         self.unstable = Unstable(last_index + 1)
-        self.max_apply_unpersisted_log_limit = max_apply_unpersisted_log_limit
+        self.max_apply_unpersisted_log_limit = 0
 
     # -- startup ----------------------------------------------------------------------------
 

@@ -84,7 +84,6 @@ class GrpcTransport(Transport):
         listen_address: `host:port` to listen on. Port 0 selects a free port; see `port`. It can
             differ from the address to which the other nodes connect.
         peer_listen_address: `host:port` of a second port, which serves only members.
-        source: random source of the reconnect delays.
     """
 
     def __init__(
@@ -94,11 +93,10 @@ class GrpcTransport(Transport):
         logger: logging.Logger,
         *,
         peer_listen_address: str = "",
-        source: random.Random | None = None,
     ) -> None:
         self._config = config
         self._logger = line_logger(logger)
-        self._source = source if source is not None else random.Random()
+        self._source = random.Random()
         self._addresses = tuple(filter(None, (listen_address, peer_listen_address)))
         self._listeners = [_Listener(listen_address, config, logger)]
         if peer_listen_address:

@@ -23,7 +23,6 @@ pytestmark = pytest.mark.real
 
 MIB = 1 << 20
 SMALL = Config(max_proposal_bytes=MIB, max_grpc_message_bytes=2 * MIB)
-LARGE = Config(max_grpc_message_bytes=16 * MIB)
 
 
 def append(to: int, from_id: int, size: int) -> Message:

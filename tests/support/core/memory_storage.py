@@ -51,12 +51,10 @@ class MemoryStorage:
         self._log_unavailable = False
 
     @classmethod
-    def new_with_conf_state(
-        cls, voters: Sequence[int], learners: Sequence[int] = ()
-    ) -> MemoryStorage:
+    def new_with_conf_state(cls, voters: Sequence[int]) -> MemoryStorage:
         """Return a storage with this membership and an empty log, as raft-rs's tests use it."""
         storage = cls()
-        storage.set_conf_state(ConfState(voters=tuple(voters), learners=tuple(learners)))
+        storage.set_conf_state(ConfState(voters=tuple(voters)))
         return storage
 
     # -- Storage ----------------------------------------------------------------------------

@@ -195,10 +195,10 @@ def test_a_failed_import_names_its_line(
     assert str(caught.value).endswith(end)
 
 
-def run_program(*command: str | Path, cwd: Path = ROOT) -> str:
+def run_program(*command: str | Path) -> str:
     done = subprocess.run(
         [*PYTHON, "-W", "error", "-m", *map(str, command)],
-        cwd=cwd,
+        cwd=ROOT,
         env={**os.environ, "COLUMNS": "120", "PYTHONPATH": str(ROOT)},
         capture_output=True,
         check=True,

@@ -124,7 +124,6 @@ class RaftLoop:
         self._slow_disks = slow_disks
         self._context = context
         self._raw = context.raw
-        self._config = context.config
         self._state = context.state
         self._queue = context.queue
         self._not_leader = context.loop_executor.not_leader

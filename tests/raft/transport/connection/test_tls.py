@@ -80,9 +80,9 @@ async def ask(address: str, tls: TlsConfig | None, *, to_id: int = 0) -> int:
         await remote.close()
 
 
-async def call_error(address: str, tls: TlsConfig | None, *, to_id: int = 0) -> TransportError:
+async def call_error(address: str, tls: TlsConfig | None) -> TransportError:
     with pytest.raises(TransportError) as caught:
-        await ask(address, tls, to_id=to_id)
+        await ask(address, tls)
     return caught.value
 
 
