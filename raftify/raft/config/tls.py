@@ -173,10 +173,7 @@ class TlsConfig:
             problem = "without admin_names, client certificates can administer the cluster"
         elif not (problem := self._overlap()):
             return ""
-        return (
-            f"the settings do not separate roles: {problem}. "
-            "See docs/operations/security.md"
-        )
+        return f"the settings do not separate roles: {problem}. See docs/operations/security.md"
 
     def _overlap(self) -> str:
         """Describe a name that also matches a role with more rights; "" if there is none."""

@@ -198,7 +198,8 @@ def test_a_group_ends_with_the_time_of_its_step() -> None:
     seen: list[int] = []
     leader = started([lambda d, k: seen.append(k)] * SIZE)
     leader.clock = lambda: 0.01 * len(seen)
-    leader.run_timer(*leader.claim().jobs)
+    [job] = leader.claim().jobs
+    leader.run_timer(job)
     assert seen == [0, 1, 2]
 
 
