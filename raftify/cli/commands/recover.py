@@ -25,7 +25,7 @@ Invariants:
 - Without `--force`, no cluster is created if a member has a leader or a newer log, if a member
   refuses to answer, or if `check_recoverable` finds the data wrong or damaged.
 - The command can be repeated, also after a crash.
-- The file `CONFLICT`, which prevents the start of `serve`, is deleted only after the recovery.
+- The file `CONFLICT`, which prevents the start of the node, is deleted only after the recovery.
 """
 
 from __future__ import annotations
@@ -53,7 +53,6 @@ from raftify.raft.node.start.open_store import open_backend
 from raftify.raft.peers import Membership, reachable_address, with_port
 from raftify.raft.storage import LogReader, StoreIdentity
 from raftify.raft.storage.records.directory import (
-    CONFLICT_FILE,
     LOCK_FILE,
     ROCKSDB_NAME,
     SNAPSHOT_DIRECTORY,
@@ -142,8 +141,6 @@ def _recover(arguments: argparse.Namespace, _decoders: Decoders) -> None:
                 if not arguments.force:
                     check()  # the confirmation can take long, and a member can start meanwhile
         storage.recover(address, force=True)  # the data is checked, and the directory is locked
-        # This log now defines the cluster, so it no longer contradicts the log of a leader.
-        (path / CONFLICT_FILE).unlink(missing_ok=True)
         after = _describe_storage(storage)
     finally:
         storage.close()

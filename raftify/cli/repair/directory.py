@@ -41,14 +41,13 @@ from raftify.raft.peers import Membership
 from raftify.raft.storage import LogReader
 from raftify.raft.storage.backend import LOG_NAMES, os_errors, sync_directory
 from raftify.raft.storage.records.directory import (
-    CONFLICT_FILE,
     LOCK_FILE,
     SNAPSHOT_DIRECTORY,
     DirectoryLock,
     is_possibly_locked,
     logs_set_aside,
 )
-from raftify.raft.storage.restart_files import DIVERGED_FILE
+from raftify.raft.storage.restart_files import CONFLICT_FILE, DIVERGED_FILE
 
 
 class LoggedMember(NamedTuple):
@@ -257,7 +256,7 @@ def _set_aside(arguments: argparse.Namespace, _decoders: Decoders) -> None:
             "Before you stop the node, ask `raftify-cli member can-stop`"
         ) from error
     try:
-        if (path / CONFLICT_FILE).exists() and not arguments.force:
+        if (path / SNAPSHOT_DIRECTORY / CONFLICT_FILE).exists() and not arguments.force:
             raise Rejected(
                 f"{path} can have the only copy of some writes: see 'Contradicting logs' in "
                 "docs/operations/recovery.md, and then add --force"

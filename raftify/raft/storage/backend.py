@@ -67,7 +67,7 @@ _GROUP_AND_OTHERS: Final = 0o077
 #: these names are checked for symbolic links and permissions, because the directory can also have
 #: files of other programs.
 LOG_NAMES: Final = re.compile(
-    r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb))(\.new)?(-lock)?|snapshots|old-\d+|CONFLICT"
+    r"(LOCK|ORIGIN|log\.(mdb|tail|rocksdb))(\.new)?(-lock)?|snapshots|old-\d+"
     r"|restore\.(new|moving)"
 )
 #: The same for an archive: its files, and the subdirectories that are named by a hash of a store

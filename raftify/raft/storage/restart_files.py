@@ -1,6 +1,6 @@
 """RestartFiles: the files that a node leaves for its next start (decision 23).
 
-This module only saves, finds, checks and deletes two kinds of files. Both are in the directory of
+This module only saves, finds, checks and deletes three kinds of files. All are in the directory of
 the snapshot files:
 
 - The stop snapshot has the state at the last clean stop. A start that restores it need not apply
@@ -9,6 +9,8 @@ the snapshot files:
   rollback to an earlier release may need that one.
 - The empty file `DIVERGED` records that the state of this node differed from the state on which the
   members agreed. `node/apply/state_comparison.py` decides when it is created and deleted.
+- The empty file `CONFLICT` prevents the start after CommittedLogConflict. The log can have the only
+  copy of acknowledged writes, and a snapshot of the leader could replace it after a restart.
 
 The log does not refer to a stop snapshot, so the file name contains all metadata. For example,
 `120-3-1c291ca3.stop` is the state after the entry with index 120 and term 3, and the crc32 of the
@@ -23,6 +25,7 @@ import io
 import re
 from typing import BinaryIO, Final
 
+from raftify.errors import CommittedLogConflict
 from raftify.raft.storage.backend import Directory, os_errors
 from raftify.raft.storage.snapshot_files import CheckedFile, check_file, name_of
 from raftify.raft.wire.records import SnapshotDescriptor
@@ -32,6 +35,7 @@ STOP_SUFFIX: Final = ".stop"
 #: of the state, if it has one.
 _STOP_NAME: Final = re.compile(r"(\d{1,20})-(\d{1,20})-([0-9a-f]{8})([0-9a-f]{32}|)\.stop")
 DIVERGED_FILE: Final = "DIVERGED"
+CONFLICT_FILE: Final = "CONFLICT"
 
 
 def checksum_in_name(name: str) -> int | None:
@@ -41,7 +45,7 @@ def checksum_in_name(name: str) -> int | None:
 
 
 class RestartFiles:
-    """The snapshot of the last clean stop, and the file that marks a diverged state.
+    """The snapshot of the last clean stop, and the files that mark a wrong state or log.
 
     The log does not refer to these files, so an operator can delete them. All methods can block,
     and raise StorageError.
@@ -103,13 +107,29 @@ class RestartFiles:
 
     def set_diverged(self, *, has_diverged: bool) -> None:
         """Create or delete the file `DIVERGED`, and sync the directory."""
-        if has_diverged == self.has_diverged():
+        self._set_marker(DIVERGED_FILE, exists=has_diverged)
+
+    def set_conflict(self, *, has_conflict: bool) -> None:
+        """Create or delete the file `CONFLICT`, and sync the directory."""
+        self._set_marker(CONFLICT_FILE, exists=has_conflict)
+
+    def check_no_conflict(self) -> None:
+        """Raise CommittedLogConflict if the file `CONFLICT` exists."""
+        if CONFLICT_FILE in self._names():
+            raise CommittedLogConflict(
+                f"the node does not start while {self.path / CONFLICT_FILE} exists, because it has "
+                "stopped with CommittedLogConflict. Copy its data, which can have the only copy of "
+                "some writes. Then see 'Contradicting logs' in docs/operations/recovery.md"
+            )
+
+    def _set_marker(self, name: str, *, exists: bool) -> None:
+        if exists == (name in self._names()):
             return
-        with os_errors(self.path / DIVERGED_FILE, "change"):
-            if has_diverged:
-                self._directory.create(DIVERGED_FILE).close()
+        with os_errors(self.path / name, "change"):
+            if exists:
+                self._directory.create(name).close()
             else:
-                self._directory.remove(DIVERGED_FILE)
+                self._directory.remove(name)
         self._directory.sync()
 
     def _names(self) -> list[str]:

@@ -51,7 +51,7 @@ def test_no_file_is_opened_through_a_link(
         fill(storage)
     (replica := Replica(data)).reset()
     replica.close(b"checkpoint")
-    for name in ("CONFLICT", "ORIGIN.new", "log.mdb.new", "restore.new", "records/CURRENT.new"):
+    for name in ("ORIGIN.new", "log.mdb.new", "restore.new", "records/CURRENT.new"):
         (data / name).touch()
 
     for_archive: list[Callable[[], object]] = [lambda: ArchiveReader(archive), create]

@@ -388,7 +388,7 @@ def test_a_compacted_high_term_is_reset(tmp_path: Path, capsys: Capture) -> None
 
 def test_recover_ends_a_log_conflict(tmp_path: Path) -> None:
     create_survivor(tmp_path, term=9)
-    (conflict := tmp_path / "CONFLICT").write_text("entry 7 differs")
+    (conflict := tmp_path / "snapshots/CONFLICT").write_text("entry 7 differs")
     assert main(["recover", str(tmp_path), "--yes", "--address=0.0.0.0:7171"]) == 2
     assert conflict.exists()
     assert main(["recover", str(tmp_path), "--yes"]) == EXIT_OK

@@ -422,7 +422,7 @@ def test_only_the_data_of_a_stopped_node_is_set_aside(run: Run, tmp_path: Path) 
     storage.close()
     line = run("recover data --last-entry --json", {})[1]
     assert LogSummary.decode(line.encode(), data) == LogSummary.of(data)
-    (data / "CONFLICT").touch()
+    (data / "snapshots/CONFLICT").touch()
     assert "the only copy" in run(command, {})[1]
     (data / "log.mdb").write_text("corrupted")
     assert run(f"{command} --force", {})[0] == 0

@@ -122,7 +122,7 @@ async def test_json_lines_of_the_node_and_of_its_child(tmp_path: Path, cli: CliP
     assert (code, json.loads(error)["level"]) == (2, "ERROR")
 
 
-@pytest.mark.parametrize("kind", [NodeRemoved, PeerRejected, StoreIdMismatch])
+@pytest.mark.parametrize("kind", [NodeRemoved, PeerRejected, StoreIdMismatch, CommittedLogConflict])
 def test_data_that_needs_an_operator_has_exit_code_2(
     kind: type[Exception], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -132,19 +132,6 @@ def test_data_that_needs_an_operator_has_exit_code_2(
     monkeypatch.setattr("raftify.cli.commands.serve.configure_logs", Mock())
     assert main(["serve", BANK, "--address=a:1", "--cluster=a:1", "--data-dir=data"]) == 2
     assert "the reason" in capsys.readouterr().err
-
-
-def test_a_log_conflict_prevents_restarts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    run = AsyncMock(side_effect=[CommittedLogConflict("the reason"), None])
-    monkeypatch.setattr("raftify.cli.commands.serve._run_node", run)
-    monkeypatch.setattr("raftify.cli.commands.serve.configure_logs", Mock())
-    serve = ["serve", BANK, "--address=a:1", "--cluster=a:1", f"--data-dir={tmp_path}"]
-    assert (main(serve), main(serve), run.call_count) == (2, 2, 1)
-    assert capsys.readouterr().err.count("the reason") == 2
-    (tmp_path / "CONFLICT").unlink()
-    assert main(serve) == 0
 
 
 @pytest.mark.slow

@@ -16,7 +16,6 @@ A log directory contains:
     log.rocksdb/    the log of RocksDbStorage, instead of log.mdb
     snapshots/      snapshot files, and the files of `restart_files.py`
     ORIGIN          reveals copies of the directory, see `origin.py`
-    CONFLICT        written by `raftify-cli serve` after CommittedLogConflict; prevents its start
     old-1/          a log that `set_aside_log` has moved, with its snapshots
     restore.new/    the log that `raftify-cli restore` is writing
     restore.moving/ that log when it is complete, while its files are moved to their place
@@ -94,7 +93,6 @@ if sys.platform == "win32":
 else:
     import fcntl
 
-CONFLICT_FILE: Final = "CONFLICT"
 LOCK_FILE: Final = "LOCK"
 SNAPSHOT_DIRECTORY: Final = "snapshots"
 #: Name of the LMDB file. LMDB adds a reader table with the suffix "-lock".

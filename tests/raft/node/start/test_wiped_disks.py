@@ -101,6 +101,11 @@ async def test_a_member_keeps_acknowledged_writes_that_an_old_disk_has_lost(
     assert member.view.disk.last_index == last_index
     assert leader.runtime.context.raw.raft.tracker.progress[member.id].matched <= old_index
     assert await leader.raft.propose(b"after") == b"after:1"
+    # A supervisor starts it again. It must refuse before a leader can send it a snapshot.
+    cluster.network.isolate(member.name)
+    member.start()
+    with pytest.raises(CommittedLogConflict):
+        await asyncio.wait_for(member.outcome(), 60)
 
 
 @pytest.mark.slow
