@@ -11,9 +11,8 @@ still knows the members when the given addresses no longer answer.
 
 The console has no login, and any web site in the operator's browser can send requests to it.
 Example: the site evil.example lets its name resolve to 127.0.0.1 (DNS rebinding), and opens the
-WebSocket. `caller_check` refuses this, because the header `Host` is not an IP address, `localhost`
-or an allowed name. It also refuses an `Origin` that differs from `Host`. `serve_http` uses this
-check for all its routes.
+WebSocket. `_caller_check` refuses this, because the header `Host` is not an IP address, `localhost`
+or an allowed name. It also refuses an `Origin` that differs from `Host`.
 
 Invariants:
 
@@ -89,7 +88,7 @@ def add_console(
         ConfigError: an address is invalid.
     """
     poller = ClusterPoller(addresses, config, timeout=timeout, cluster_id=cluster_id)
-    console = _Console(poller, caller_check([*allowed_hosts, *map(_host_of, addresses)]))
+    console = _Console(poller, _caller_check([*allowed_hosts, *map(_host_of, addresses)]))
     app.add_routes([web.get(path, console.file) for path in _FILES])
     app.add_routes([web.get("/live", console.live)])
     app.on_startup.append(console.start)
@@ -107,7 +106,7 @@ async def serve_console(
         yield
 
 
-def caller_check(allowed_hosts: Collection[str]) -> Callable[[web.Request], None]:
+def _caller_check(allowed_hosts: Collection[str]) -> Callable[[web.Request], None]:
     """Return a function that rejects the requests of other web sites in an operator's browser."""
     hosts = {host.lower().rstrip(".") for host in ("localhost", *allowed_hosts)}
 

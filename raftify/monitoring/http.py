@@ -33,12 +33,13 @@ async def serve_http(
         node: a `Raft`, a `Node` or the result of `serve`.
         address: `host:port` to listen on.
         console: also serve the web console at `/`. It shows the state of all members.
-        allowed_hosts: names that the header `Host` may have, in addition to IP addresses,
+        allowed_hosts: names under which a browser may open the console, besides IP addresses,
             `localhost`, and the hosts of the node and of `address`. This prevents DNS rebinding.
 
     Raises:
         ConfigError: an argument is invalid, or the extra `http` is not installed.
         AddressInUse: another program uses the port.
+        TransportError: this machine does not have the address.
     """
     source, own = monitor_of(node), Address.parse(address)
     check_bool("console", console)

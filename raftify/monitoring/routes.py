@@ -11,8 +11,8 @@ The routes are:
 - With `console`, / has the web console (`console.py`).
 
 A failed check has status 503, and the body gives the reason. The node computes the checks; see
-`Health`. On all routes, a request with an unknown name in `Host`, or with another `Origin`, gets
-status 403, so that other web sites cannot use the port through an operator's browser.
+`Health`. Only the console checks the header `Host`, because Prometheus and load balancers reach a
+node under names that it cannot know.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from aiohttp.typedefs import Handler
 
 from raftify.errors import ConfigError
 from raftify.errors.arguments import require_extra
-from raftify.monitoring.console import add_console, caller_check
+from raftify.monitoring.console import add_console
 from raftify.raft.api.monitor import NodeMonitor
 from raftify.raft.peers import Address
 from raftify.raft.transport.http_listener import serve_app
@@ -40,20 +40,13 @@ async def serve_port(
     node: NodeMonitor, address: Address, allowed_hosts: Collection[str], *, console: bool
 ) -> AsyncIterator[None]:
     """Serve the health checks, the metrics and optionally the console inside the block."""
-    hosts = [address.host, Address(node.address).host, *allowed_hosts]
-    check = caller_check(hosts)
-
-    @web.middleware
-    async def check_caller(request: web.Request, handler: Handler) -> web.StreamResponse:
-        check(request)
-        return await handler(request)
-
     async with AsyncExitStack() as stack:
-        app = web.Application(middlewares=[check_caller])
+        app = web.Application()
         app.router.add_get("/healthz", partial(_healthz, node))
         app.router.add_get("/readyz", partial(_readyz, node))
         app.router.add_get("/metrics", _metrics_handler(node, stack))
         if console:
+            hosts = [address.host, *allowed_hosts]
             add_console(app, [node.address], node.config, allowed_hosts=hosts)
         async with serve_app(app, address):
             yield

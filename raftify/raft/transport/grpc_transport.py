@@ -48,7 +48,7 @@ from raftify.concurrency.tasks import Deadline, settle
 from raftify.concurrency.workarounds.private_names import warn_of_missing_names
 from raftify.concurrency.workarounds.server_tasks import is_server_task, leak_server
 from raftify.core.types import INVALID_ID, Message, MessageType
-from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable
+from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable, TransportError
 from raftify.errors.text import line_logger
 from raftify.raft.config import Config
 from raftify.raft.config.protection import check_protected
@@ -339,6 +339,8 @@ async def resolve_own_address(address: str) -> list[str]:
     Raises:
         AddressInUse: another socket uses the port.
         ConfigError: the address is invalid, or binding it is not permitted.
+        TransportError: this machine does not have the IP address. It can arrive late at boot, so
+            a later start can succeed.
         OSError: the host name does not refer to an address of this machine. This can be temporary:
             the name server may learn the name, or its new address, after the node has started.
     """
@@ -387,7 +389,7 @@ async def resolve_own_address(address: str) -> list[str]:
     )
     if _HOST_NAME.fullmatch(host):
         raise OSError(refused.errno, reason)
-    raise ConfigError(f"cannot listen on {address}: {reason}") from refused
+    raise TransportError(f"cannot listen on {address}: {reason}") from refused
 
 
 def _in_use(address: str) -> AddressInUse:

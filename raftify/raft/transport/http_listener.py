@@ -16,7 +16,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from raftify.concurrency.tasks import settle
-from raftify.errors import ConfigError
+from raftify.errors import TransportError
 from raftify.raft.peers import Address
 from raftify.raft.transport.grpc_transport import resolve_own_address
 
@@ -46,7 +46,7 @@ def _server_options() -> dict[str, Any]:
 
 @asynccontextmanager
 async def _listen(server: web.Server, address: Address) -> AsyncIterator[None]:
-    """Serve inside the block. Raises ConfigError or AddressInUse."""
+    """Serve inside the block. Raises ConfigError or TransportError."""
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_close, server)
         try:
@@ -58,7 +58,8 @@ async def _listen(server: web.Server, address: Address) -> AsyncIterator[None]:
                 accepting = asyncio.create_task(_accept(listener, server))
                 stack.push_async_callback(settle, accepting)
         except OSError as error:
-            raise ConfigError(
+            # The host name can be unknown at boot, so a later start can succeed.
+            raise TransportError(
                 f"cannot listen on {address}: {error}. Use an IP address, such as 0.0.0.0"
             ) from error
         yield
@@ -66,7 +67,7 @@ async def _listen(server: web.Server, address: Address) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def serve_app(app: web.Application, address: Address) -> AsyncIterator[None]:
-    """Serve `app` without TLS inside the block. Raises ConfigError or AddressInUse."""
+    """Serve `app` without TLS inside the block. Raises ConfigError or TransportError."""
     # Without `lingering_time=0`, aiohttp reads and discards the body of a request that the handler
     # has not read. A body of many small chunks then blocks the event loop.
     runner = web.AppRunner(app, lingering_time=0, **_server_options())

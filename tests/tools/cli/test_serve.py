@@ -78,6 +78,22 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
         assert (log.identity.cluster_id, log.membership.peers[1].name) == ("bank", "alpha")
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "option",
+    ["--listen-address=192.0.2.1:7171", "--http=192.0.2.1:7180", "--http=late.invalid:7180"],
+)
+async def test_a_missing_address_allows_a_restart(
+    option: str, tmp_path: Path, cli: CliProcess
+) -> None:
+    """An address can arrive late at boot, and systemd does not restart after exit code 2."""
+    address = free_address()
+    serve = ("serve", f"--address={address}", f"--cluster={address}", f"--data-dir={tmp_path}")
+    code, _, error = await cli.run(*serve, BANK, "--insecure", option)
+    assert code == 1, error
+    assert f"cannot listen on {option.partition('=')[2]}" in error
+
+
 class WithPath(Tally):
     def __init__(self, path: Path) -> None:
         super().__init__()

@@ -83,7 +83,7 @@ async def test_quit_ends_the_wait_for_the_own_host_name(monkeypatch: pytest.Monk
 
 
 @pytest.mark.real
-@pytest.mark.parametrize("host", [FOREIGN, "10.0.0.256", "[::g]", "a..b", "a*b", "n" * 64])
+@pytest.mark.parametrize("host", ["10.0.0.256", "[::g]", "a..b", "a*b", "n" * 64])
 async def test_a_permanent_problem_ends_the_start(host: str) -> None:
     transport = GrpcTransport(f"{host}:7171", Config(), LOGGER)
     async with asyncio.timeout(20):
