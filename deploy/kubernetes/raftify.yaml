@@ -87,30 +87,25 @@ spec:
         - name: raftify
           image: raftify:local
           env:
-            - name: POD
+            - name: NAME
               valueFrom:
                 fieldRef: {fieldPath: metadata.name}
             - name: NAMESPACE
               valueFrom:
                 fieldRef: {fieldPath: metadata.namespace}
-            - name: MEMBERS
+            - name: CLUSTER
               value: raftify-members.$(NAMESPACE).svc.cluster.local:7171
-            # `kubectl exec ... raftify-cli` also uses these two.
+            - name: ADDRESS
+              value: $(NAME).$(CLUSTER)
+            # Only the first start uses it. Keep it when you add pods: a change restarts them all.
+            - {name: INITIAL_SIZE, value: "3"}
+            # Set it to --no-create after the first start.
+            - {name: CREATE, value: ""}
+            # For `kubectl exec ... raftify-cli`.
             - name: RAFTIFY_ADDRESS
-              value: $(POD).$(MEMBERS)
+              value: $(ADDRESS)
             - name: RAFTIFY_SECRET_FILE
               value: /etc/raftify/secret
-          args:
-            - serve
-            # The class that the nodes run, as MODULE:CLASS.
-            - raftify:Locks
-            - --name=$(POD)
-            - --address=$(RAFTIFY_ADDRESS)
-            - --cluster=$(MEMBERS)
-            - --initial-size=3
-            - --listen-address=0.0.0.0:7171
-            - --http=0.0.0.0:7180
-            - --data-dir=/var/lib/raftify/data
           ports:
             - {name: grpc, containerPort: 7171}
             - {name: http, containerPort: 7180}
@@ -143,6 +138,8 @@ spec:
             capabilities: {drop: [ALL]}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftify}
+            # The working directory. Without this mount, only root could write to it.
+            - {name: data, mountPath: /var/lib/raftify/home, subPath: home}
             - {name: tmp, mountPath: /tmp}
             - {name: secret, mountPath: /etc/raftify}
       volumes:

@@ -47,6 +47,8 @@ def start() -> None:
     variables["CREDENTIALS_DIRECTORY"] = "/etc/systemd"
     for name, _, file in (each.partition(":") for each in unit["LoadCredential"]):
         shutil.copy(file, f"/etc/systemd/{name}")
+    for name in unit["StateDirectory"][0].split():
+        Path("/var/lib", name).mkdir(exist_ok=True)
     command = Template(unit["ExecStart"][0]).substitute(variables)
     for host in ("0.0.0.0", "127.0.0.1"):
         command = command.replace(host, (machine / "ip").read_text())
@@ -54,7 +56,7 @@ def start() -> None:
         process = subprocess.Popen(
             shlex.split(command),
             env={**os.environ, **variables},
-            cwd="/",
+            cwd=unit["WorkingDirectory"][0],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

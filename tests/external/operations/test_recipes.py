@@ -10,7 +10,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import sysconfig
 from collections.abc import Iterator
 from contextlib import closing
 from http.client import HTTPConnection
@@ -28,6 +27,7 @@ from tests.external.operations.machines import (
     Site,
     wait_until,
 )
+from tests.external.operations.systemctl import read_unit
 
 pytestmark = [pytest.mark.real, pytest.mark.timeout(400)]
 
@@ -39,8 +39,10 @@ INSTRUCTIONS = re.findall(
 )
 GUIDE = (ROOT / "docs/operations/containers.md").read_text()
 IMAGE = dict(INSTRUCTIONS)
+IMAGE_VARIABLES = dict(text.split("=", 1) for name, text in INSTRUCTIONS if name == "ENV")
 STOP = signal.Signals[IMAGE["STOPSIGNAL"]]
 PATH = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+SERVE, _, OWN_PROGRAM = re.findall(r"(?s)```dockerfile\n(.*?)```", GUIDE)
 LOCK = """
 from raftify import Locks, blocking
 
@@ -61,7 +63,7 @@ def run(program: str, *arguments: str | Path, cwd: Path = ROOT) -> str:
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The first stage of the image, with `KeySet`. pip downloads the dependencies."""
+    """The first stage of the image. pip downloads the dependencies."""
     source, target = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("image")
     for name, text in INSTRUCTIONS[1:]:
         if name == "FROM":
@@ -71,30 +73,51 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
             run("cp", "-r", *files, source / to)
         if name == "RUN":
             run("sh", "-c", text.replace("/opt/raftify", str(target)), cwd=source)
-    shutil.copy(KEY_SET_FILE, sysconfig.get_path("purelib", "venv", {"base": str(target)}))
     return target
 
 
 @pytest.fixture
 def site(tmp_path: Path, installed: Path) -> Iterator[Site]:
+    run("tini", "--version")
     (tmp_path / "bin").symlink_to(installed / "bin")
     with closing(Site(tmp_path)) as site:
         yield site
 
 
-def with_key_set(recipe: Path) -> str:
-    """Return the text of a recipe with another class, which is set as the guide says."""
-    (default,) = re.findall(r"replace `(\S+)` in the file", GUIDE)
-    text = recipe.read_text()
-    assert text.count(default) == 1
-    return text.replace(default, KEY_SET)
+class Image:
+    """The base image and a Dockerfile of the guide, with `KeySet` in place of its classes."""
 
+    def __init__(self, site: Site, dockerfile: str) -> None:
+        self.site = site
+        self.command = json.loads(IMAGE["CMD"])
+        self.variables = dict(IMAGE_VARIABLES)
+        del self.variables["PATH"]
+        # A machine has its own /opt, but not its own root.
+        self.variables["PYTHONPATH"] = f"{site.root}{IMAGE_VARIABLES['PYTHONPATH']}"
+        text = dockerfile.replace("/app", f"{site.root}/app").replace("lending:Lending", KEY_SET)
+        for line in text.splitlines():
+            instruction, _, value = line.partition(" ")
+            if instruction == "COPY":
+                self._copy_modules(Path(value.split()[-1]))
+            elif instruction == "ENV":
+                name, _, setting = value.partition("=")
+                self.variables[name] = setting
+            elif instruction == "CMD":
+                self.command = json.loads(value)
 
-def start(site: Site, machine: Machine, command: list[str], variables: dict[str, str]) -> None:
-    """Start a container with a new IP address. The node is its process 1."""
-    machine.ip = next(site.ips)
-    machine.environment |= variables
-    machine.start([word.replace("0.0.0.0", machine.ip) for word in command])
+    def _copy_modules(self, folder: Path) -> None:
+        folder.mkdir()
+        shutil.copy(KEY_SET_FILE, folder)
+        (program,) = re.findall(r"(?s)```python\n(.*?)```", GUIDE)
+        (folder / "node.py").write_text(program)
+        (folder / "store.py").write_text("from key_set import KeySet as HashStore")
+
+    def start(self, machine: Machine, variables: dict[str, str]) -> None:
+        """Start a container with a new IP address."""
+        machine.ip = next(self.site.ips)
+        for name, value in (self.variables | variables).items():
+            machine.environment[name] = value.replace("0.0.0.0", machine.ip)
+        machine.start([*json.loads(IMAGE["ENTRYPOINT"]), *self.command])
 
 
 def voters(machine: Machine) -> dict[str, int]:
@@ -116,16 +139,37 @@ def test_the_unit_is_valid(tmp_path: Path, installed: Path) -> None:
     assert "raftify" not in run("systemd-analyze", "verify", tmp_path / "raftify.service")
 
 
+def test_the_unit_has_a_writable_home() -> None:
+    unit = read_unit(DEPLOY / "systemd/raftify.service")
+    (home,) = unit["WorkingDirectory"]
+    assert f"HOME={home}" in unit["Environment"]
+    assert home in [f"/var/lib/{name}" for name in unit["StateDirectory"][0].split()]
+
+
+def test_each_pod_has_a_named_user_and_a_writable_home() -> None:
+    home = IMAGE["WORKDIR"]
+    user = IMAGE["USER"].partition(":")[0]
+    assert re.search(f"useradd --uid {user} .*--home-dir {home} ", IMAGE["RUN"])
+    for manifest in KUBERNETES.parent.iterdir():
+        *_, workload = yaml.safe_load_all(manifest.read_text())
+        pod = workload["spec"].get("template", workload)
+        (container,) = pod["spec"]["containers"]
+        assert home in [mount["mountPath"] for mount in container["volumeMounts"]], manifest
+
+
 def test_the_manifests_match_their_schemas() -> None:
     run("check-jsonschema", "--builtin-schema", "vendor.compose-spec", COMPOSE)
     assert run("kubernetes-validate", "--strict", KUBERNETES).count("passed") == 5
+    for name in ("workers.yaml", "check-upgrade.yaml"):
+        assert "passed" in run("kubernetes-validate", "--strict", KUBERNETES.with_name(name))
 
 
 class Compose:
-    """Does what Compose does with the text of its file."""
+    """Does what Compose does with its file."""
 
-    def __init__(self, site: Site, text: str) -> None:
-        document = yaml.safe_load(text)
+    def __init__(self, site: Site, image: Image) -> None:
+        document = yaml.safe_load(COMPOSE.read_text())
+        self.image = image
         self.site = site
         self.services = document["services"]
         self.secret = document["secrets"]["raftify"]["file"]
@@ -140,8 +184,7 @@ class Compose:
     def up(self) -> None:
         for name, service in self.services.items():
             assert "depends_on" not in service
-            command = [*service["entrypoint"], *shlex.split(service["command"])]
-            start(self.site, self.machines[name], command, service["environment"])
+            self.image.start(self.machines[name], service["environment"])
             self.site.publish({machine.ip: [name] for name, machine in self.machines.items()})
         for name, machine in self.machines.items():
             check = shlex.join(self.services[name]["healthcheck"]["test"][1:])
@@ -153,15 +196,25 @@ class Compose:
 
 
 def test_compose_serves_locks_by_default(site: Site, installed: Path) -> None:
-    compose = Compose(site, COMPOSE.read_text())
+    compose = Compose(site, Image(site, ""))
     compose.up()
     program = shlex.join([str(installed / "bin/python"), "-c", LOCK])
     assert "has the lock\n" in compose.machines["node1"].run(program)
     compose.down()
 
 
-def test_compose(site: Site) -> None:
-    compose = Compose(site, with_key_set(COMPOSE))
+def test_a_container_collects_orphaned_processes(site: Site) -> None:
+    compose = Compose(site, Image(site, ""))
+    compose.up()
+    machine = compose.machines["node1"]
+    orphan = int(machine.run("sleep infinity &> /dev/null & echo $!"))
+    machine.run(f"kill {orphan}")
+    wait_until(lambda: str(orphan) not in machine.run("ls /proc").split(), "no zombie")
+
+
+@pytest.mark.parametrize("dockerfile", [SERVE, SERVE + OWN_PROGRAM], ids=["serve", "own program"])
+def test_compose(site: Site, dockerfile: str) -> None:
+    compose = Compose(site, Image(site, dockerfile))
     machines = compose.machines
     compose.up()
     before = voters(machines["node1"])
@@ -176,7 +229,8 @@ class StatefulSet:
     """Does what the controller, the kubelet and the name server do with the manifest."""
 
     def __init__(self, site: Site) -> None:
-        documents = yaml.safe_load_all(with_key_set(KUBERNETES))
+        documents = yaml.safe_load_all(KUBERNETES.read_text())
+        self.image = Image(site, SERVE)
         specs = {(d["kind"], d["metadata"]["name"]): d["spec"] for d in documents}
         self.site, self.spec = site, specs["StatefulSet", "raftify"]
         for selector in (spec.get("selector") or spec["podSelector"] for spec in specs.values()):
@@ -187,7 +241,9 @@ class StatefulSet:
         self.domain = f"{self.spec['serviceName']}.shop.svc.cluster.local"
         self.template = self.spec["template"]["spec"]
         (self.container,) = self.template["containers"]
-        self.mounts = {m["name"]: m["mountPath"] for m in self.container["volumeMounts"]}
+        self.mounts = {
+            m["name"]: m["mountPath"] for m in self.container["volumeMounts"] if "subPath" not in m
+        }
         self.pods = [site.add(f"raftify-{i}") for i in range(self.spec["replicas"])]
         site.operator.run("raftify-cli secret --output secret")
         site.operator.run("raftify-cli certs issue shop --role client --secret-file secret")
@@ -202,10 +258,10 @@ class StatefulSet:
             fields = {"metadata.name": pod.root.name, "metadata.namespace": "shop"}
             variables: dict[str, str] = {}
             for item in self.container["env"]:
-                value = item.get("value") or fields[item["valueFrom"]["fieldRef"]["fieldPath"]]
+                source = item.get("valueFrom")
+                value = fields[source["fieldRef"]["fieldPath"]] if source else item["value"]
                 variables[item["name"]] = expand(value, variables)
-            arguments = [expand(argument, variables) for argument in self.container["args"]]
-            start(self.site, pod, [*json.loads(IMAGE["ENTRYPOINT"]), *arguments], variables)
+            self.image.start(pod, variables)
             if self.spec.get("podManagementPolicy") != "Parallel":
                 self.wait("readinessProbe", pod)
         self.wait("startupProbe", *pods)
@@ -248,7 +304,8 @@ def test_kubernetes(site: Site) -> None:
     cluster.publish(*pods)
     cluster.wait("readinessProbe", *pods)
     before = voters(first)
-    cluster.container["args"].append("--no-create")
+    (create,) = (item for item in cluster.container["env"] if item["name"] == "CREATE")
+    create["value"] = "--no-create"
 
     with site.writing([f"{cluster.domain}:7171"], "certs/shop"):
         # A rolling restart, in which one pod loses its volume. Only readiness gates it.
