@@ -91,7 +91,8 @@ class Image:
         self.site = site
         self.command = json.loads(IMAGE["CMD"])
         self.variables = dict(IMAGE_VARIABLES)
-        del self.variables["PATH"]
+        # Python does not find its environment through a link to the folder.
+        self.variables["PATH"] = f"{(site.root / 'bin').resolve()}:{PATH}"
         # A machine has its own /opt, but not its own root.
         self.variables["PYTHONPATH"] = f"{site.root}{IMAGE_VARIABLES['PYTHONPATH']}"
         text = dockerfile.replace("/app", f"{site.root}/app").replace("lending:Lending", KEY_SET)
