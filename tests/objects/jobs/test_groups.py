@@ -8,6 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from enum import IntEnum
+from functools import cached_property
 from random import Random
 from typing import Annotated, Any, Literal
 from unittest.mock import patch
@@ -43,6 +44,10 @@ class Depot(Notes):
     by_code: Index[int, int, Item] = index("items", lambda item: item.code, unique=True)
     by_shelf: Index[int, int, Item] = index("items", lambda item: item.shelf)
     total: int = 0
+
+    @cached_property
+    def remarks(self) -> list[int]:
+        return []
 
     @command
     def start(self, name: str, args: list[Any]) -> None:
@@ -178,6 +183,14 @@ def test_random_visits_store_the_same_in_groups(seed: int) -> None:
 def test_each_visit_gets_its_own_list_and_a_checked_key() -> None:
     compare([tag] * SIZE, "share", ["a"])
     compare([tag] * SIZE, "limited")
+
+
+def test_each_visit_has_its_own_cached_properties() -> None:
+    def remark(depot: Depot, key: int) -> None:
+        depot.remarks.append(key)
+        tag(depot, key, depot.remarks)
+
+    compare([remark] * SIZE)
 
 
 def test_visits_that_read_the_revision_get_different_ones() -> None:

@@ -74,6 +74,7 @@ class Group(StateTransaction):
         self.view = cast("Reader", guard)
         self.context = cast("Context", guard)
         new_context = self.definition.environment.new_context
+        attributes = len(vars(state))
         values: dict[bytes, object] = {}
         for record in records:
             # The table knows only this record, so it must ask the view for anything else.
@@ -83,6 +84,8 @@ class Group(StateTransaction):
             key = table._keys.unpack(record[0], len(field.prefix))
             if new_context().run(method.function, state, key, *args, **kwargs) is not None:
                 self.refuse()  # a single visit checks its result
+            if len(vars(state)) > attributes:
+                self.refuse()  # the next visit would get the value of a `cached_property`
             values |= table._values
         table._values = values
         table._length = length
