@@ -15,9 +15,6 @@ attempt does not count. The following steps visit one record each, so the next s
 key, and the records before it are stored. A lost leader does count, and stays counted for the next
 2,000 records. Otherwise each shorter step before the bad record would let it stop one more leader.
 
-A search in the store costs more than a small visit. So a step reads the next keys in advance, and
-forgets them if a visit changes a record that lies ahead.
-
 Invariants:
 
 - A log entry has the visits of a step and its new position, or none of them. So each record is
@@ -32,7 +29,6 @@ Invariants:
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Final
 
@@ -48,7 +44,6 @@ from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.transaction import CommandOutcome, run_command
 from raftify.objects.store.jobs import RECORDS, JobRecord, JobState, Sweep
-from raftify.objects.store.records import Changes
 from raftify.objects.values.methods import encode_failure, failure_message, is_failure
 
 #: A step begins no further visit after this number of records, or after these seconds, because all
@@ -93,7 +88,6 @@ class SweepStep:
         self._context = context
         self._clock = clock
         self._table = table
-        self._prefix = table.prefix
         self._keys = table.key
         self._method = definition.commands[job.command]
         #: The call of the last single visit. A group replaces its key.
@@ -101,10 +95,6 @@ class SweepStep:
         self._visited = 0
         #: The stored key at which the sweep continues.
         self._low = job.sweep.low
-        #: The next stored keys from `_low` on, without a gap.
-        self._ahead: deque[bytes] = deque()
-        #: The number of the visits since the last one that has changed a record ahead.
-        self._undisturbed = 0
 
     def run(self, available_bytes: float, *, waits: bool) -> None:
         """Visit the next records, and store the position or the end of the sweep.
@@ -141,7 +131,6 @@ class SweepStep:
             if outcome.growth > 0 and size > available_bytes:
                 self._attempts.wait_for_space(self._store_position())
                 return
-            self._ahead.popleft()
             self._accept([key], outcome)
             if self._has_deleted_job(outcome):
                 return
@@ -160,29 +149,12 @@ class SweepStep:
 
     def _next_key(self) -> bytes | None:
         """Return the next stored key. A visit can have deleted or inserted any record."""
-        if not self._ahead:
-            self._read_ahead()
-        return self._ahead[0] if self._ahead else None
-
-    def _read_ahead(self) -> None:
-        """Fill `_ahead`. The number of keys doubles while they are used, so few are wasted."""
-        size = 0
-        for key, data in self._attempts.view.scan(self._low, self._sweep.high):
-            self._ahead.append(key)
-            size += len(data)
-            if len(self._ahead) > self._undisturbed or size > _STEP_BYTES:
-                return
-
-    def _reaches_ahead(self, changes: Changes) -> bool:
-        """Return True if `changes` can have inserted or deleted a key of a later visit."""
-        for key in changes.records:
-            if self._low <= key < self._sweep.high:
-                return True
-        return bool(changes.ranges)
+        records = self._attempts.view.scan(self._low, self._sweep.high)
+        return next((key for key, _ in records), None)
 
     def _visit(self, stored_key: bytes) -> CommandOutcome:
         try:
-            key = self._keys.unpack(stored_key, len(self._prefix))
+            key = self._keys.unpack(stored_key, len(self._table.prefix))
             call = self._method.with_first(self._job.call, key)
         except (ConfigError, MalformedMessage) as error:
             return CommandOutcome(encode_failure(error), "")
@@ -211,7 +183,6 @@ class SweepStep:
         outcome = group.visit(self._method, self._call, self._table, records())
         if outcome is None or outcome.size > available_bytes:
             return None
-        self._ahead.clear()
         self._accept(keys, outcome)
         return outcome
 
@@ -219,12 +190,8 @@ class SweepStep:
         """Keep successful visits, and show their changes to the next one."""
         self._low = keys[-1] + b"\0"
         self._visited += len(keys)
-        self._undisturbed += 1
         if outcome.changes is not None:
             self._attempts.view.update(outcome.changes)
-            if self._reaches_ahead(outcome.changes):
-                self._ahead.clear()
-                self._undisturbed = 0
         if not self.visits:
             end_backoff(self._attempts.jobs, self._job.command)
         self.visits.append(outcome)
@@ -237,7 +204,7 @@ class SweepStep:
     def _at(self, key: bytes) -> str:
         """Return the beginning of an error. The key comes first, because long errors are cut."""
         try:
-            return f"at the key {short_repr(self._keys.unpack(key, len(self._prefix)))}: "
+            return f"at the key {short_repr(self._keys.unpack(key, len(self._table.prefix)))}: "
         except MalformedMessage:
             return ""
 
