@@ -226,6 +226,7 @@ def open_data_directory(
             Called for a copied storage, and with `rejoin` for that of a removed node.
 
     Raises:
+        CommittedLogConflict: the data would be set aside, but can have the only copy of writes.
         ConfigError: a setting has no effect with `Raft.open`.
         NodeRemoved: the node was removed from the cluster, and `rejoin` is False.
         StorageError: the storage cannot be opened.
@@ -242,6 +243,8 @@ def open_data_directory(
     try:
         reason = _reason_to_set_aside(storage, rejoin=rejoin)
         if reason:
+            if files := storage.restart_files():
+                files.check_no_conflict()  # `set_aside` would move the file `CONFLICT`, too
             storage.close()
             set_aside()
             storage = open_storage()

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shutil
+from pathlib import Path
 
 import pytest
 
-from raftify.errors import DeadlineExceeded, NodeRemoved, PeerRejected
+from raftify import Config, LmdbStorage, Raft
+from raftify.errors import CommittedLogConflict, DeadlineExceeded, NodeRemoved, PeerRejected
+from raftify.raft.api.creation import open_storage
 from raftify.raft.storage.records.store import RecordStorage
 from raftify.raft.wire.report import RunningState
 from raftify.testing.simulation import SimulatedCluster
@@ -423,3 +427,15 @@ async def test_the_term_after_a_recovery_is_higher_than_all_earlier_ones(
     recover(a)
     await start(a)
     assert a.runtime.state.term > latest
+
+
+def test_a_copy_with_a_log_conflict_is_not_set_aside(tmp_path: Path) -> None:
+    """Otherwise the node would join, and the operator would not learn of the lost writes."""
+    storage = LmdbStorage.create(tmp_path / "data")
+    Raft.bootstrap(1, "127.0.0.1:7171", storage, Journal())
+    storage.restart_files().set_conflict(has_conflict=True)
+    storage.close()
+    copy = shutil.copytree(tmp_path / "data", tmp_path / "copy")
+    with pytest.raises(CommittedLogConflict):
+        open_storage(copy, "lmdb", Config(), logging.getLogger(), rejoin=False).close()
+    assert not (copy / "old-1").exists()
