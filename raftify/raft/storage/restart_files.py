@@ -9,7 +9,7 @@ the snapshot files:
   rollback to an earlier release may need that one.
 - The empty file `DIVERGED` records that the state of this node differed from the state on which the
   members agreed. `node/apply/state_comparison.py` decides when it is created and deleted.
-- The empty file `CONFLICT` prevents the start after CommittedLogConflict. The log can have the only
+- The file `CONFLICT` prevents the start after CommittedLogConflict. The log can have the only
   copy of acknowledged writes, and a snapshot of the leader could replace it after a restart.
 
 The log does not refer to a stop snapshot, so the file name contains all metadata. For example,
@@ -23,6 +23,7 @@ from __future__ import annotations
 
 import io
 import re
+from contextlib import closing
 from typing import BinaryIO, Final
 
 from raftify.errors import CommittedLogConflict
@@ -109,9 +110,9 @@ class RestartFiles:
         """Create or delete the file `DIVERGED`, and sync the directory."""
         self._set_marker(DIVERGED_FILE, exists=has_diverged)
 
-    def set_conflict(self, *, has_conflict: bool) -> None:
-        """Create or delete the file `CONFLICT`, and sync the directory."""
-        self._set_marker(CONFLICT_FILE, exists=has_conflict)
+    def set_conflict(self, reason: str) -> None:
+        """Create the file `CONFLICT` with `reason` for the operator. An empty one deletes it."""
+        self._set_marker(CONFLICT_FILE, reason, exists=bool(reason))
 
     def check_no_conflict(self) -> None:
         """Raise CommittedLogConflict if the file `CONFLICT` exists."""
@@ -122,12 +123,14 @@ class RestartFiles:
                 "some writes. Then see 'Contradicting logs' in docs/operations/recovery.md"
             )
 
-    def _set_marker(self, name: str, *, exists: bool) -> None:
+    def _set_marker(self, name: str, text: str = "", *, exists: bool) -> None:
         if exists == (name in self._names()):
             return
         with os_errors(self.path / name, "change"):
             if exists:
-                self._directory.create(name).close()
+                with closing(self._directory.create(name)) as file:
+                    if text:
+                        file.write(text.encode())
             else:
                 self._directory.remove(name)
         self._directory.sync()

@@ -483,7 +483,7 @@ class RecordStorage(StableStorage):
             self._store_ids = {}
             self._was_copied = False
             # This log now defines the cluster, so it no longer contradicts the log of a leader.
-            self.restart_files().set_conflict(has_conflict=False)
+            self.restart_files().set_conflict("")
 
     def _entries_with_high_terms(self) -> list[Entry]:
         """Return the entries with a term above `MAX_RECOVERED_TERM`.

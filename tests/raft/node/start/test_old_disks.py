@@ -433,7 +433,7 @@ def test_a_copy_with_a_log_conflict_is_not_set_aside(tmp_path: Path) -> None:
     """Otherwise the node would join, and the operator would not learn of the lost writes."""
     storage = LmdbStorage.create(tmp_path / "data")
     Raft.bootstrap(1, "127.0.0.1:7171", storage, Journal())
-    storage.restart_files().set_conflict(has_conflict=True)
+    storage.restart_files().set_conflict("entry 7 differs")
     storage.close()
     copy = shutil.copytree(tmp_path / "data", tmp_path / "copy")
     with pytest.raises(CommittedLogConflict):
