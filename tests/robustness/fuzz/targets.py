@@ -32,7 +32,10 @@ TARGETS = {
     "results": ("responses", r"objects\.(watch|values\.(keys|json))|\.entries"),
     "command_line": ("responses", r"cli\.|wire\.report|cluster_status|values\.(keys|json)"),
     "snapshots": ("files", r"store\.(snapshot|replica)|raft\.sessions|backup_file|_receiver"),
-    "export": ("export", r"cli\.export|objects\.(api\.backup|upgrades|values\.(json|keys|shape))"),
+    "export": (
+        "export",
+        r"cli\.export|objects\.(api\.backup|upgrades|shapes|values\.(display|keys))",
+    ),
     "certificates": ("files", r"connection\.authority|config\.secret"),
 }
 
