@@ -166,6 +166,7 @@ class MemberService:
         replica = raft.state_machine()
         self._own_queries = own_queries
         #: The `id` of each running query that is known to come from an administrator.
+        #: `_answer_relayed` holds the query meanwhile, so no other object can get this `id`.
         self._trusted_queries: set[int] = set()
         self._raft = raft
         self._definition = definition

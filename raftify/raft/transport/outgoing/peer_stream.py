@@ -336,7 +336,9 @@ class PeerStream:
 
     async def _send_batches(self, call: _Call) -> None:
         """Write batches until the call ends, the handshake is outdated, or `close` is complete."""
-        queue, pacer, receipts = self._queue, self._pacer, self._receipts
+        queue = self._queue
+        pacer = self._pacer
+        receipts = self._receipts
         message_bytes = max_payload_bytes(self._max_bytes)
         # The peer hears nothing until a batch is complete. So a slow link needs smaller ones.
         wanted = max(2 * self._config.raft_config.max_size_per_msg, _MIN_BATCH_BYTES)
@@ -357,7 +359,8 @@ class PeerStream:
             # So the batch that empties the queue also ends the measurement.
             start = None
             if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
-                start, self._timed = timed[1], None
+                start = timed[1]
+                self._timed = None
             for part in split(pack_batch(batch, receipts.take()), message_bytes):
                 await write(call, part)
             if start is not None:
