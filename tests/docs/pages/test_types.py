@@ -19,6 +19,9 @@ SETTINGS = """
 follow_imports = silent
 [mypy-aiohttp.*,cryptography.*,opentelemetry.*,rich.*]
 follow_imports = skip
+# The guide for containers imports this module of the tutorial.
+[mypy-store]
+ignore_missing_imports = true
 """
 
 
