@@ -21,6 +21,13 @@ PYTEST = TMPDIR="$$(scripts/temporary_folder.sh)" $(RUN) pytest $(PARALLEL)
 # The tests start hundreds of interpreters. Without bytecode, each would compile the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
+# A node would refuse this variable as an unknown setting. tests/conftest.py renames it only for
+# pytest, but the long runs start nodes, too.
+ifdef RAFTIFY_CONFORMANCE
+export CONFORMANCE_FILES = $(RAFTIFY_CONFORMANCE)
+unexport RAFTIFY_CONFORMANCE
+endif
+
 # The targets share one environment, and their tests need the cores.
 .NOTPARALLEL:
 # These targets also run if a file or a folder has their name.
