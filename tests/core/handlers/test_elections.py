@@ -343,6 +343,29 @@ def test_a_candidate_that_commits_a_membership_change_becomes_a_follower() -> No
     assert role(raw) is Role.FOLLOWER
 
 
+def test_a_pre_candidate_learns_a_demotion_from_a_node_with_a_lower_term() -> None:
+    """The demoted leader cannot campaign, and its longer log forbids its vote for the other."""
+    network = Network.of([1, 2], pre_vote=True)
+    old_leader = network.elect(1).raw
+    old_leader.propose_conf_change(b"", ConfChange(0, ConfChangeType.ADD_LEARNER_NODE, 1))
+    demotion = old_leader.last_index
+    network.deliver(network.collect())
+    network.drop(1, 2)
+    network.propose(1, b"only on the old leader")
+    assert network.committed() == {1: demotion, 2: demotion - 1}
+    assert network.leaders() == []
+
+    # Node 2 increases its term, but its vote request is lost.
+    network.isolate(2)
+    network[2].raw.step(Message(MessageType.TIMEOUT_NOW, from_=1, to=2, term=old_leader.term))
+    network.settle()
+    assert network.raft(2).term > old_leader.term
+
+    network.recover()
+    network.tick_all(60)
+    assert network.leaders() == [2]
+
+
 def test_a_leader_ignores_the_commit_index_of_vote_requests() -> None:
     network = Network.of(VOTERS)
     network.elect(1)
