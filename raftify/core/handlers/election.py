@@ -32,8 +32,8 @@ def check_term(core: RaftCore, message: Message) -> bool:
     if message.term > core.term:
         return _check_higher_term(core, message)
     if message.msg_type is MessageType.REQUEST_PRE_VOTE_RESPONSE:
-        # A pre-vote does not increase the sender's term, and a demoted voter never campaigns. So
-        # its rejection can be the only way to learn that its vote is no longer needed.
+        # A demoted or removed voter keeps its low term: it never campaigns, and a pre-vote changes
+        # no term. Its rejection can be the only way to learn that its vote is no longer needed.
         maybe_commit_by_vote(core, message)
     _respond_to_lower_term(core, message)
     return False

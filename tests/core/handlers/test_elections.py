@@ -343,16 +343,17 @@ def test_a_candidate_that_commits_a_membership_change_becomes_a_follower() -> No
     assert role(raw) is Role.FOLLOWER
 
 
-def test_a_pre_candidate_learns_a_demotion_from_a_node_with_a_lower_term() -> None:
-    """The demoted leader cannot campaign, and its longer log forbids its vote for the other."""
+@pytest.mark.parametrize("kind", [ConfChangeType.ADD_LEARNER_NODE, ConfChangeType.REMOVE_NODE])
+def test_a_pre_candidate_learns_a_change_from_a_lower_term(kind: ConfChangeType) -> None:
+    """The old leader cannot campaign, and its longer log forbids its vote for the other."""
     network = Network.of([1, 2], pre_vote=True)
     old_leader = network.elect(1).raw
-    old_leader.propose_conf_change(b"", ConfChange(0, ConfChangeType.ADD_LEARNER_NODE, 1))
-    demotion = old_leader.last_index
+    old_leader.propose_conf_change(b"", ConfChange(0, kind, 1))
+    change_index = old_leader.last_index
     network.deliver(network.collect())
     network.drop(1, 2)
     network.propose(1, b"only on the old leader")
-    assert network.committed() == {1: demotion, 2: demotion - 1}
+    assert network.committed() == {1: change_index, 2: change_index - 1}
     assert network.leaders() == []
 
     # Node 2 increases its term, but its vote request is lost.

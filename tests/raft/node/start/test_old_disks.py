@@ -199,7 +199,7 @@ async def test_a_working_majority_continues_if_the_recovered_member_has_led(
     assert await can_write(a, "new")
     assert await can_write(b, "old")
     cluster.network.heal()
-    await cluster.until(lambda: not a.leads or c.failure is not None)
+    await cluster.until(lambda: not a.leads or any(old.failure for old in (b, c)))
     assert (b.failure, c.failure) == (None, None)
     await b.stop()  # the cluster has no leader for a long time, and b forgets the last one
     await asyncio.sleep(15)
