@@ -1,4 +1,4 @@
-"""Real processes start and stop as embedding.md and deployment.md in the manual describe."""
+"""Real processes start and stop as embedding.md, deployment.md and containers.md describe."""
 
 from __future__ import annotations
 
@@ -6,22 +6,33 @@ import asyncio
 import re
 import shutil
 import signal
-from contextlib import AsyncExitStack
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 
 import pytest
 
-from examples.support.children import TOP
 from raftify.raft.config import Config
 from raftify.raft.transport import connect
 from raftify.raft.transport.interface import RemoteNode
-from tests.support.pages import SNIPPET
-from tests.support.ports import free_ports
-from tests.support.programs import program
+from tests.support.pages import DOCS, SNIPPET
+from tests.support.ports import free_address, free_ports
+from tests.support.programs import program, read_until
 
 pytestmark = pytest.mark.real
 
 COUNTER = str(Path(__file__).with_name("counter_node.py"))
+
+
+def save_first_snippet(page: str, file: Path) -> None:
+    text = (DOCS / page).read_text(encoding="utf-8")
+    file.write_text(SNIPPET.findall(text)[0][1], encoding="utf-8")
+
+
+async def run_cli(*arguments: str) -> None:
+    """Run a command of `raftify-cli`, which must succeed."""
+    async with program("-m", "raftify.cli.main", *arguments) as cli:
+        output, _ = await cli.communicate()
+    assert cli.returncode == 0, output.decode()
 
 
 async def next_count(node: asyncio.subprocess.Process) -> int:
@@ -122,10 +133,7 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
             assert b"the count is" not in output
 
         await nodes.kill(0, 1, 2)
-        command = ("-m", "raftify.cli.main", "recover", str(nodes.data(0)), "--yes")
-        async with program(*command, cwd=tmp_path) as recover:
-            await recover.communicate()
-        assert recover.returncode == 0
+        await run_cli("recover", str(nodes.data(0)), "--yes")
         await nodes.start(0, 1, 2)
         counts.append(await nodes.count())
     assert counts == sorted(set(counts))
@@ -135,8 +143,7 @@ async def test_a_cluster_survives_lost_disks_and_changed_addresses(tmp_path: Pat
 @pytest.mark.parametrize("nodes", [1, 2], ids=["ready", "waiting"])
 async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signal.Signals) -> None:
     """With two addresses, the node waits for the other one."""
-    page = (TOP / "docs/programs/embedding.md").read_text(encoding="utf-8")
-    (tmp_path / "server.py").write_text(SNIPPET.findall(page)[0][1], encoding="utf-8")
+    save_first_snippet("programs/embedding.md", tmp_path / "server.py")
     cluster = [f"127.0.0.1:{port}" for port in free_ports(nodes)]
     arguments = "server.py", "data", cluster[0], ",".join(cluster)
     async with program(*arguments, cwd=tmp_path) as node, asyncio.timeout(60):
@@ -146,3 +153,41 @@ async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signa
         output, _ = await node.communicate()
     assert b"Traceback" not in output
     assert node.returncode == 0
+
+
+@pytest.mark.timeout(150)
+async def test_the_program_of_the_guide_exits_with_2_as_an_old_member(tmp_path: Path) -> None:
+    """After another error code, systemd would restart the old members beside the new cluster."""
+    save_first_snippet("tutorials/state-machines.md", tmp_path / "store.py")
+    save_first_snippet("operations/containers.md", tmp_path / "node.py")
+    addresses = {"survivor": free_address(), "lost": free_address()}
+    cluster = ",".join(addresses.values())
+
+    def node(name: str) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
+        return program(
+            "node.py",
+            cwd=tmp_path,
+            NAME=name,
+            ADDRESS=addresses[name],
+            LISTEN_ADDRESS=addresses[name],
+            CLUSTER=cluster,
+            INITIAL_SIZE="2",
+            CREATE="",
+            DATA_DIR=name,
+            HTTP=free_address(),
+        )
+
+    async with node("survivor"), node("lost"):
+        await run_cli("status", cluster, "--wait", "30", "--voters", "2")
+    await run_cli("recover", str(tmp_path / "survivor"), "--yes")
+
+    async with node("survivor") as survivor, asyncio.timeout(60):
+        await read_until(survivor, "became leader")
+        async with node("lost") as lost:
+            output, _ = await lost.communicate()
+        assert lost.returncode == 2, output.decode()
+        assert b"recovered" in output  # the program drops the traceback, so the log must explain
+
+        survivor.terminate()
+        output, _ = await survivor.communicate()
+        assert survivor.returncode == 0, output.decode()
