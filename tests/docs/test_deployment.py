@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -155,38 +156,56 @@ async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signa
     assert node.returncode == 0
 
 
+def guide_node(
+    directory: Path, addresses: dict[str, str], name: str, *, listen_address: str = ""
+) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
+    """Run the `node.py` of containers.md as the member `name`. `addresses` has all members."""
+    folder = directory / name
+    folder.mkdir(exist_ok=True)
+    save_first_snippet("tutorials/state-machines.md", folder / "store.py")
+    save_first_snippet("operations/containers.md", folder / "node.py")
+    return program(
+        "node.py",
+        cwd=folder,
+        NAME=name,
+        ADDRESS=addresses[name],
+        LISTEN_ADDRESS=listen_address or addresses[name],
+        CLUSTER=",".join(addresses.values()),
+        INITIAL_SIZE=str(len(addresses)),
+        CREATE="",
+        DATA_DIR="data",
+        HTTP=free_address(),
+        RAFTIFY_INSECURE="1",  # allows a listen address outside of loopback
+    )
+
+
+async def test_the_program_of_the_guide_exits_with_1_without_its_address(tmp_path: Path) -> None:
+    """An address can arrive late at boot, so systemd must restart the node."""
+    missing = "192.0.2.1:7171"  # reserved for documentation (RFC 5737)
+    async with guide_node(tmp_path, {"a": free_address()}, "a", listen_address=missing) as node:
+        output, _ = await node.communicate()
+    assert node.returncode == 1, output.decode()
+    assert b"raftify.errors.TransportError" in output
+
+
 @pytest.mark.timeout(150)
 async def test_the_program_of_the_guide_exits_with_2_as_an_old_member(tmp_path: Path) -> None:
     """After another error code, systemd would restart the old members beside the new cluster."""
-    save_first_snippet("tutorials/state-machines.md", tmp_path / "store.py")
-    save_first_snippet("operations/containers.md", tmp_path / "node.py")
     addresses = {"survivor": free_address(), "lost": free_address()}
     cluster = ",".join(addresses.values())
-
-    def node(name: str) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
-        return program(
-            "node.py",
-            cwd=tmp_path,
-            NAME=name,
-            ADDRESS=addresses[name],
-            LISTEN_ADDRESS=addresses[name],
-            CLUSTER=cluster,
-            INITIAL_SIZE="2",
-            CREATE="",
-            DATA_DIR=name,
-            HTTP=free_address(),
-        )
+    node = partial(guide_node, tmp_path, addresses)
 
     async with node("survivor"), node("lost"):
         await run_cli("status", cluster, "--wait", "30", "--voters", "2")
-    await run_cli("recover", str(tmp_path / "survivor"), "--yes")
+    await run_cli("recover", str(tmp_path / "survivor/data"), "--yes")
 
     async with node("survivor") as survivor, asyncio.timeout(60):
+        # An old member stops only if the new cluster has had a leader.
         await read_until(survivor, "became leader")
         async with node("lost") as lost:
             output, _ = await lost.communicate()
         assert lost.returncode == 2, output.decode()
-        assert b"recovered" in output  # the program drops the traceback, so the log must explain
+        assert b"recovered at" in output  # the program drops the traceback, so the log must explain
 
         survivor.terminate()
         output, _ = await survivor.communicate()
