@@ -13,7 +13,7 @@ from raftify.raft.transport.connection.channel import call_timeout
 from tests.support.programs import output_of
 
 PRELUDE = """
-import asyncio, datetime, socket
+import asyncio, datetime, logging, socket
 import raftify
 from raftify.raft.config.secret import generate_secret
 from raftify import blocking, errors, testing
@@ -37,6 +37,11 @@ SECRET = str(generate_secret())
 OPTIONS = dict(address=ME, cluster=ME, secret=SECRET)
 """
 PROGRAM = """
+def is_unexpected(record):
+    return "check NTP" not in record.getMessage()
+
+# The clock goes back after the jump. The node warns of that if it runs until its next report.
+logging.lastResort.addFilter(is_unexpected)
 with blocking.Node(Log, data_dir="locks", **OPTIONS) as member:
     with blocking.Client(Log, cluster=ME, secret=SECRET) as client, client.lock("a") as held:
         with freeze(YEAR + 1):  # a jump while the node runs and the lease is held
@@ -45,6 +50,7 @@ with blocking.Node(Log, data_dir="locks", **OPTIONS) as member:
             except errors.WaitTimeout:
                 print("held", len(client.read(Log.lock_holders)), held.lost.is_set())
             print(client.read(Log.echo, [datetime.datetime.now()])[0].year - YEAR)
+logging.lastResort.removeFilter(is_unexpected)
 
 async def main():
     async with raftify.Node(Log, data_dir="objects", **OPTIONS) as node:
