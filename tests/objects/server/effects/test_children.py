@@ -251,28 +251,31 @@ async def test_the_start_of_a_child_does_not_count_for_the_timeout(
 
 
 async def test_jobs_wait_without_an_attempt_while_no_child_can_start(
-    agency: Agency, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The shared node does not fit, because it can still be starting a child for another test."""
     failures = []
 
     async def fail() -> Child:
         failures.append(1)
         raise OSError(errno.EAGAIN, "no process")
 
-    with monkeypatch.context() as patch:
-        pool = agency.scheduler._effects._pool
-        patch.setattr(pool, "start", fail)
-        await asyncio.gather(*(child.end() for child in pool._idle))
-        [log] = await agency.start(errands.single_errand, "")
-        await agency.job_when(log, lambda job: "no process" in job.error)
-        revision = agency.node.raft.state_machine().head.revision
-        await until(lambda: len(failures) > 3)
-        job = await agency.job_when(log, lambda _: True)
-        assert (job.state, job.attempts) == (JobState.DELAYED, 0)
-        assert agency.node.raft.state_machine().head.revision == revision
-        assert "cannot start" in str(agency.node.raft.state_machine().problems)
-    assert await agency.outcome(log) == "done"
-    assert "cannot start" not in str(agency.node.raft.state_machine().problems)
+    node: Any = single(Errands, tmp_path / "data")
+    async with node:
+        await node.ready()
+        agency = Agency(node, tmp_path)
+        with monkeypatch.context() as patch:
+            patch.setattr(agency.scheduler._effects._pool, "start", fail)
+            [log] = await agency.start(errands.single_errand, "")
+            await agency.job_when(log, lambda job: "no process" in job.error)
+            revision = node.raft.state_machine().head.revision
+            await until(lambda: len(failures) > 3)
+            job = await agency.job_when(log, lambda _: True)
+            assert (job.state, job.attempts) == (JobState.DELAYED, 0)
+            assert node.raft.state_machine().head.revision == revision
+            assert "cannot start" in str(node.raft.state_machine().problems)
+        assert await agency.outcome(log) == "done"
+        assert "cannot start" not in str(node.raft.state_machine().problems)
 
 
 async def test_an_effect_can_use_a_client_with_the_secret(agency: Agency) -> None:
