@@ -157,7 +157,7 @@ async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signa
 
 
 def guide_node(
-    directory: Path, addresses: dict[str, str], name: str, *, listen_address: str = ""
+    directory: Path, addresses: dict[str, str], name: str
 ) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
     """Run the `node.py` of containers.md as the member `name`. `addresses` has all members."""
     folder = directory / name
@@ -169,28 +169,20 @@ def guide_node(
         cwd=folder,
         NAME=name,
         ADDRESS=addresses[name],
-        LISTEN_ADDRESS=listen_address or addresses[name],
+        LISTEN_ADDRESS=addresses[name],
         CLUSTER=",".join(addresses.values()),
         INITIAL_SIZE=str(len(addresses)),
         CREATE="",
         DATA_DIR="data",
         HTTP=free_address(),
-        RAFTIFY_INSECURE="1",  # allows a listen address outside of loopback
     )
 
 
-async def test_the_program_of_the_guide_exits_with_1_without_its_address(tmp_path: Path) -> None:
-    """An address can arrive late at boot, so systemd must restart the node."""
-    missing = "192.0.2.1:7171"  # reserved for documentation (RFC 5737)
-    async with guide_node(tmp_path, {"a": free_address()}, "a", listen_address=missing) as node:
-        output, _ = await node.communicate()
-    assert node.returncode == 1, output.decode()
-    assert b"raftify.errors.TransportError" in output
-
-
 @pytest.mark.timeout(150)
-async def test_the_program_of_the_guide_exits_with_2_as_an_old_member(tmp_path: Path) -> None:
-    """After another error code, systemd would restart the old members beside the new cluster."""
+async def test_an_old_member_that_runs_the_program_of_the_guide_stays_stopped(
+    tmp_path: Path,
+) -> None:
+    """Compose and Kubernetes restart it, also while the recovered node is down."""
     addresses = {"survivor": free_address(), "lost": free_address()}
     cluster = ",".join(addresses.values())
     node = partial(guide_node, tmp_path, addresses)
@@ -204,9 +196,18 @@ async def test_the_program_of_the_guide_exits_with_2_as_an_old_member(tmp_path: 
         await read_until(survivor, "became leader")
         async with node("lost") as lost:
             output, _ = await lost.communicate()
-        assert lost.returncode == 2, output.decode()
-        assert b"recovered at" in output  # the program drops the traceback, so the log must explain
+        assert lost.returncode == 1, output.decode()
+        assert b"raftify.errors.PeerRejected" in output
 
         survivor.terminate()
         output, _ = await survivor.communicate()
         assert survivor.returncode == 0, output.decode()
+
+    async with node("lost") as lost, asyncio.timeout(30):
+        output, _ = await lost.communicate()
+    assert lost.returncode == 1, output.decode()
+    assert b"snapshots/REPLACED" in output
+
+    await run_cli("set-aside", str(tmp_path / "lost/data"))
+    async with node("survivor"), node("lost"):
+        await run_cli("status", cluster, "--wait", "30", "--voters", "2")

@@ -25,7 +25,7 @@ Invariants:
 - Without `--force`, no cluster is created if a member has a leader or a newer log, if a member
   refuses to answer, or if `check_recoverable` finds the data wrong or damaged.
 - The command can be repeated, also after a crash.
-- The file `CONFLICT`, which prevents the start of the node, is deleted only after the recovery.
+- The files `CONFLICT` and `REPLACED`, which prevent the start, are deleted only after the recovery.
 """
 
 from __future__ import annotations

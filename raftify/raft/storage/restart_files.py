@@ -1,6 +1,6 @@
 """RestartFiles: the files that a node leaves for its next start (decision 23).
 
-This module only saves, finds, checks and deletes three kinds of files. All are in the directory of
+This module only saves, finds, checks and deletes four kinds of files. All are in the directory of
 the snapshot files:
 
 - The stop snapshot has the state at the last clean stop. A start that restores it need not apply
@@ -11,6 +11,8 @@ the snapshot files:
   members agreed. `node/apply/state_comparison.py` decides when it is created and deleted.
 - The file `CONFLICT` prevents the start after CommittedLogConflict. The log can have the only
   copy of acknowledged writes, and a snapshot of the leader could replace it after a restart.
+- The file `REPLACED` prevents the start of an old member that has stopped for a recovered cluster.
+  Otherwise restarted old members could elect a leader while that cluster is down.
 
 The log does not refer to a stop snapshot, so the file name contains all metadata. For example,
 `120-3-1c291ca3.stop` is the state after the entry with index 120 and term 3, and the crc32 of the
@@ -26,7 +28,7 @@ import re
 from contextlib import closing
 from typing import BinaryIO, Final
 
-from raftify.errors import CommittedLogConflict
+from raftify.errors import CommittedLogConflict, PeerRejected
 from raftify.raft.storage.backend import Directory, os_errors
 from raftify.raft.storage.snapshot_files import CheckedFile, check_file, name_of
 from raftify.raft.wire.records import SnapshotDescriptor
@@ -37,6 +39,7 @@ STOP_SUFFIX: Final = ".stop"
 _STOP_NAME: Final = re.compile(r"(\d{1,20})-(\d{1,20})-([0-9a-f]{8})([0-9a-f]{32}|)\.stop")
 DIVERGED_FILE: Final = "DIVERGED"
 CONFLICT_FILE: Final = "CONFLICT"
+REPLACED_FILE: Final = "REPLACED"
 
 
 def checksum_in_name(name: str) -> int | None:
@@ -121,6 +124,20 @@ class RestartFiles:
                 f"the node does not start while {self.path / CONFLICT_FILE} exists, because it has "
                 "stopped with CommittedLogConflict. Copy its data, which can have the only copy of "
                 "some writes. Then see 'Contradicting logs' in docs/operations/recovery.md"
+            )
+
+    def set_replaced(self, reason: str) -> None:
+        """Create the file `REPLACED` with `reason` for the operator. An empty one deletes it."""
+        self._set_marker(REPLACED_FILE, reason, exists=bool(reason))
+
+    def check_not_replaced(self) -> None:
+        """Raise PeerRejected if the file `REPLACED` exists."""
+        if REPLACED_FILE in self._names():
+            raise PeerRejected(
+                f"the node does not start while {self.path / REPLACED_FILE} exists, because a "
+                "recovered or restored cluster has replaced its own. Run `raftify-cli set-aside`, "
+                "so that it joins the new cluster. If the recovery was a mistake, see 'If old "
+                "members still run' in docs/operations/recovery.md"
             )
 
     def _set_marker(self, name: str, text: str = "", *, exists: bool) -> None:

@@ -386,13 +386,14 @@ def test_a_compacted_high_term_is_reset(tmp_path: Path, capsys: Capture) -> None
         assert log.hard_state.term == MAX_RECOVERED_TERM + RECOVERY_TERM_STEP
 
 
-def test_recover_ends_a_log_conflict(tmp_path: Path) -> None:
+@pytest.mark.parametrize("name", ["CONFLICT", "REPLACED"])
+def test_recover_deletes_a_file_that_prevents_the_start(tmp_path: Path, name: str) -> None:
     create_survivor(tmp_path, term=9)
-    (conflict := tmp_path / "snapshots/CONFLICT").write_text("entry 7 differs")
+    (file := tmp_path / "snapshots" / name).write_text("the reason")
     assert main(["recover", str(tmp_path), "--yes", "--address=0.0.0.0:7171"]) == 2
-    assert conflict.exists()
+    assert file.exists()
     assert main(["recover", str(tmp_path), "--yes"]) == EXIT_OK
-    assert not conflict.exists()
+    assert not file.exists()
 
 
 def test_last_entry_does_not_recover(tmp_path: Path, capsys: Capture) -> None:

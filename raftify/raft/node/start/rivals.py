@@ -36,15 +36,17 @@ Invariants:
 - A successor with several voters yields only to old members at addresses that it lists. If it keeps
   its leader for 20 s without yielding, this node stops even though it has a leader. Otherwise both
   clusters would accept writes for good.
+- A node that has stopped for a successor does not start again (`RestartFiles.set_replaced`).
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
-from raftify.errors import PeerRejected, RaftifyError
+from raftify.errors import PeerRejected, RaftifyError, StorageError
 from raftify.raft.node.loop.raft_loop import RaftLoop
 from raftify.raft.node.shared.context import NodeContext
 from raftify.raft.node.start.discovery import ClusterSettings, Discovery, store_of
@@ -237,13 +239,7 @@ class Rivals:
                 continue
             may_still_yield = now - self._unyielding_since.get(peer.address, now) < _YIELD_SECONDS
             if not (answer.is_yielding or (is_working and may_still_yield)):
-                self._on_failed(
-                    PeerRejected(
-                        f"the cluster of {self._state.label} was recovered at "
-                        f"{peer.address} as a new cluster. Keep this data directory until "
-                        "you have compared the data, and join with an empty one"
-                    )
-                )
+                self._stop_for_successor(peer.address)
                 return
             if self._reported_successor != answer.membership.cluster_uid:
                 self._reported_successor = answer.membership.cluster_uid
@@ -253,3 +249,14 @@ class Rivals:
                     "directory. Otherwise stop all old members",
                     peer.address, self._state.label,
                 )  # fmt: skip
+
+    def _stop_for_successor(self, address: str) -> None:
+        """Stop this node, and prevent its restart, because the successor can be down by then."""
+        reason = (
+            f"the cluster of {self._state.label} was recovered at {address} as a new cluster. Keep "
+            "this data directory until you have compared the data, and join with an empty one"
+        )
+        if files := self._context.storage.restart_files():
+            with suppress(StorageError):  # a failed write must not prevent the stop
+                files.set_replaced(reason)
+        self._on_failed(PeerRejected(reason))

@@ -482,8 +482,9 @@ class RecordStorage(StableStorage):
             self._identity = identity
             self._store_ids = {}
             self._was_copied = False
-            # This log now defines the cluster, so it no longer contradicts the log of a leader.
+            # This log now defines a new cluster, so the reasons against its start are gone.
             self.restart_files().set_conflict("")
+            self.restart_files().set_replaced("")
 
     def _entries_with_high_terms(self) -> list[Entry]:
         """Return the entries with a term above `MAX_RECOVERED_TERM`.

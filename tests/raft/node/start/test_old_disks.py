@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import shutil
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -151,6 +152,25 @@ async def test_old_members_stop_when_they_find_the_recovered_cluster(
         assert "was recovered at n1:7000" in str(old.failure)
     await ready(a)
     assert await can_write(a)
+
+    # A supervisor restarts them while the recovered node is down. They are a majority.
+    a.crash()
+    b.start()
+    c.start()
+    assert not await can_write(b)
+    for old in (b, c):
+        await old.ended()
+        assert isinstance(old.failure, PeerRejected)
+
+    # The operator decides that the recovery was a mistake, and deletes the files.
+    a.storage.wipe()
+    for old in (b, c):
+        with closing(old.storage.open()) as storage:
+            files = storage.restart_files()
+            assert files is not None
+            files.set_replaced("")
+    await start(a, b, c)
+    assert voters(a) == {"n1", "n2", "n3"}
 
 
 @pytest.mark.parametrize("is_drill", [False, True])
