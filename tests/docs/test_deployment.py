@@ -26,7 +26,7 @@ COUNTER = str(Path(__file__).with_name("counter_node.py"))
 
 def save_first_snippet(page: str, file: Path) -> None:
     text = (DOCS / page).read_text(encoding="utf-8")
-    file.write_text(SNIPPET.findall(text)[0][1], encoding="utf-8")
+    file.write_text(SNIPPET.findall(text)[0], encoding="utf-8")
 
 
 async def run_cli(*arguments: str) -> None:

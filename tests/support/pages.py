@@ -8,7 +8,7 @@ import re
 from examples.support.children import TOP
 
 DOCS = TOP / "docs"
-SNIPPET = re.compile(r"^(<!-- shape -->\n)?```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+SNIPPET = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 
 def is_shown(printed: str, shown: str) -> bool:

@@ -14,7 +14,7 @@ PAGES = sorted(DOCS.rglob("*.md"))
 TUTORIAL = [page for page in PAGES if page.parent == DOCS / "tutorials/objects"]
 
 _BLOCK = re.compile(
-    r"^(?: *<!-- (?P<mark>shape|fails) -->\n|\*\*(?P<tab>asyncio|blocking)\*\*\n\n)?"
+    r"^(?: *<!-- (?P<fails>fails) -->\n|\*\*(?P<tab>asyncio|blocking)\*\*\n\n)?"
     r"(?P<indent> *)```(?P<language>\w*).*\n(?P<text>(?s:.*?))^(?P=indent)```$",
     re.MULTILINE,
 )
@@ -27,7 +27,7 @@ class Block:
 
     Attributes:
         line: the number of its first line of code in the page.
-        mark: "shape" or "fails" from the comment before it, or "".
+        fails: the comment before it says that its last command fails.
         tab: "asyncio" or "blocking" if it is one of two variants, or "".
         file: the name in its first line, or "".
         continues: its text is added to the end of that file.
@@ -37,7 +37,7 @@ class Block:
     language: str
     text: str
     line: int
-    mark: str
+    fails: bool
     tab: str
     file: str
     continues: bool
@@ -57,13 +57,13 @@ def blocks_of(text: str, *, tab: str = "asyncio") -> list[Block]:
         code = dedent(match["text"])
         file = _FILE.match(code)
         is_used = file or match["language"] in ("python", "console")
-        if is_used and match["mark"] != "shape" and match["tab"] in (None, tab):
+        if is_used and match["tab"] in (None, tab):
             last = position + 1 if match["tab"] == "asyncio" else position
             block = Block(
                 language=match["language"],
                 text=code,
                 line=text.count("\n", 0, match.start("text")) + 1,
-                mark=match["mark"] or "",
+                fails=bool(match["fails"]),
                 tab=match["tab"] or "",
                 file=file["name"] if file else "",
                 continues=bool(file and file["continued"]),

@@ -81,7 +81,7 @@ class Reader(AsyncExitStack):
             commands = _COMMAND.findall(block.text)
             assert commands, f"{place} has no line that begins with `$ `"
             for number, (command, shown) in enumerate(commands, 1):
-                must_fail = block.mark == "fails" and number == len(commands)
+                must_fail = block.fails and number == len(commands)
                 await self._check_command(place, command, shown, must_fail=must_fail)
 
     def _save(self, block: Block) -> None:
