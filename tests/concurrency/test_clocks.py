@@ -38,7 +38,7 @@ OPTIONS = dict(address=ME, cluster=ME, secret=SECRET)
 """
 PROGRAM = """
 def is_unexpected(record):
-    return "check NTP" not in record.getMessage()
+    return "has gone back" not in record.getMessage()
 
 # The clock goes back after the jump. The node warns of that if it runs until its next report.
 logging.lastResort.addFilter(is_unexpected)
@@ -87,12 +87,12 @@ WITHOUT_UVLOOP = "import sys\nsys.modules['uvloop'] = None\n"
 @pytest.mark.parametrize(
     "start",
     [
-        pytest.param((FREEZEGUN, PRELUDE, "YEAR = 2001", FREEZE), id="freezegun"),
+        pytest.param((FREEZEGUN, PRELUDE, "YEAR = 2002", FREEZE), id="freezegun"),
         pytest.param(
             (WITHOUT_UVLOOP, FREEZEGUN, "YEAR = 2090", FREEZE, PRELUDE),
             id="freezegun before the import, without uvloop",
         ),
-        pytest.param((TIME_MACHINE, PRELUDE, "YEAR = 2001", FREEZE), id="time-machine"),
+        pytest.param((TIME_MACHINE, PRELUDE, "YEAR = 2002", FREEZE), id="time-machine"),
     ],
 )
 def test_a_program_with_a_frozen_clock(tmp_path: Path, start: tuple[str, ...]) -> None:
