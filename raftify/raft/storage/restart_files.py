@@ -135,9 +135,10 @@ class RestartFiles:
         if REPLACED_FILE in self._names():
             raise PeerRejected(
                 f"the node does not start while {self.path / REPLACED_FILE} exists, because a "
-                "recovered or restored cluster has replaced its own. Run `raftify-cli set-aside`, "
-                "so that it joins the new cluster. If the recovery was a mistake, see 'If old "
-                "members still run' in docs/operations/recovery.md"
+                "recovered or restored cluster has replaced its own. If the new cluster runs and "
+                "has the right data, use `raftify-cli set-aside`, so that this machine joins it. "
+                "Otherwise keep the data, and see 'If old members still run' in "
+                "docs/operations/recovery.md"
             )
 
     def _set_marker(self, name: str, text: str = "", *, exists: bool) -> None:
