@@ -49,7 +49,8 @@ async def move_to_three_machines(reader: Reader, home: Path) -> None:
     raft_port, *web_ports = free_ports(4)
     page = (DOCS / "tutorials/objects/9-three-machines.md").read_text(encoding="utf-8")
     page = page.replace("10.0.0.", "127.0.0.").replace("7171", str(raft_port))
-    collect, copy, start, check = re.findall(r"(?s)```sh\n(.*?)```", page)
+    # The first block is for the variant with Compose, which needs a container engine.
+    _, collect, copy, start, check = re.findall(r"(?s)```sh\n(.*?)```", page)
     (home / "lending").symlink_to(reader.folder)
     script = f"HOME='{home}'\n{MACHINES}{collect}{copy}"
     for number, port in enumerate(web_ports, 1):
