@@ -157,7 +157,7 @@ async def test_signals_stop_the_server(tmp_path: Path, nodes: int, number: signa
 
 
 def guide_node(
-    directory: Path, addresses: dict[str, str], name: str
+    directory: Path, addresses: dict[str, str], name: str, *, listen_address: str = ""
 ) -> AbstractAsyncContextManager[asyncio.subprocess.Process]:
     """Run the `node.py` of containers.md as the member `name`. `addresses` has all members."""
     folder = directory / name
@@ -169,13 +169,23 @@ def guide_node(
         cwd=folder,
         NAME=name,
         ADDRESS=addresses[name],
-        LISTEN_ADDRESS=addresses[name],
+        LISTEN_ADDRESS=listen_address or addresses[name],
         CLUSTER=",".join(addresses.values()),
         INITIAL_SIZE=str(len(addresses)),
         CREATE="",
         DATA_DIR="data",
         HTTP=free_address(),
+        RAFTIFY_INSECURE="1",  # allows a listen address outside of loopback
     )
+
+
+async def test_the_program_of_the_guide_exits_with_1_without_its_address(tmp_path: Path) -> None:
+    """An address can arrive late at boot, so systemd must restart the node."""
+    missing = "192.0.2.1:7171"  # reserved for documentation (RFC 5737)
+    async with guide_node(tmp_path, {"a": free_address()}, "a", listen_address=missing) as node:
+        output, _ = await node.communicate()
+    assert node.returncode == 1, output.decode()
+    assert b"raftify.errors.TransportError" in output
 
 
 @pytest.mark.timeout(150)

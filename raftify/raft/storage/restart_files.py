@@ -135,8 +135,8 @@ class RestartFiles:
         if REPLACED_FILE in self._names():
             raise PeerRejected(
                 f"the node does not start while {self.path / REPLACED_FILE} exists, because a "
-                "recovered or restored cluster has replaced its own. If the new cluster runs and "
-                "has the right data, use `raftify-cli set-aside`, so that this machine joins it. "
+                "recovery or a restore has replaced its cluster. If the new cluster runs and has "
+                "the right data, use `raftify-cli set-aside`, so that this machine joins it. "
                 "Otherwise keep the data, and see 'If old members still run' in "
                 "docs/operations/recovery.md"
             )

@@ -43,7 +43,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
 from typing import Final
 
 from raftify.errors import PeerRejected, RaftifyError, StorageError
@@ -257,6 +256,8 @@ class Rivals:
             "this data directory until you have compared the data, and join with an empty one"
         )
         if files := self._context.storage.restart_files():
-            with suppress(StorageError):  # a failed write must not prevent the stop
+            try:
                 files.set_replaced(reason)
+            except StorageError as error:  # a failed write must not prevent the stop
+                self._logger.warning("prevent the restart of this node yourself: %s", error)
         self._on_failed(PeerRejected(reason))

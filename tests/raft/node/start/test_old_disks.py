@@ -11,9 +11,16 @@ from pathlib import Path
 import pytest
 
 from raftify import Config, LmdbStorage, Raft
-from raftify.errors import CommittedLogConflict, DeadlineExceeded, NodeRemoved, PeerRejected
+from raftify.errors import (
+    CommittedLogConflict,
+    DeadlineExceeded,
+    NodeRemoved,
+    PeerRejected,
+    StorageFull,
+)
 from raftify.raft.api.creation import open_storage
 from raftify.raft.storage.records.store import RecordStorage
+from raftify.raft.storage.restart_files import RestartFiles
 from raftify.raft.wire.report import RunningState
 from raftify.testing.simulation import SimulatedCluster
 from tests.support.lifecycle import (
@@ -171,6 +178,29 @@ async def test_old_members_stop_when_they_find_the_recovered_cluster(
             files.set_replaced("")
     await start(a, b, c)
     assert voters(a) == {"n1", "n2", "n3"}
+
+
+@with_machines(logger=logging.getLogger("tests.start"))
+async def test_an_old_member_with_a_full_disk_stops_and_warns_of_its_restart(
+    cluster: SimulatedCluster[Journal],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    def fail(files: RestartFiles, reason: str) -> None:
+        raise StorageFull("no space for the file")
+
+    a, b, c = add_machines(cluster)
+    await start(a, b, c)
+    for machine in (a, b, c):
+        machine.crash()
+    recover(a)
+    await start(a)
+    with monkeypatch.context() as patch:
+        patch.setattr(RestartFiles, "set_replaced", fail)
+        b.start()
+        await b.ended()
+    assert isinstance(b.failure, PeerRejected)
+    assert "no space for the file" in caplog.text
 
 
 @pytest.mark.parametrize("is_drill", [False, True])
