@@ -147,7 +147,7 @@ check-power: $(VENV)/.integration ## power cuts, with five nodes
 	$(RUN) tests.robustness.chaos --seed $(FIRST_SEED) --sizes 5 --only power,flipped $(ARGS)
 
 check-files: $(VENV)/.test ## killed writers and damaged files of the log
-	$(RUN) tests.raft.storage.soak --first $(FIRST_SEED) --seeds 3 $(ARGS)
+	$(RUN) tests.storage.soak --first $(FIRST_SEED) --seeds 3 $(ARGS)
 
 check-crashes: $(VENV)/.test ## a crash at each `await` of a simulated node
 	$(RUN) tests.testing.simulation.crash_sweep --first $(FIRST_SEED) --seeds 3 $(ARGS)

@@ -6,13 +6,13 @@ A program with an ordinary state machine needs none of them. `Raft.extension` ha
 node for such a layer. The module also has the classes of some results of `Raft`, for type hints.
 """
 
-from raftify.raft.api.leader_tasks import LeaderTask
-from raftify.raft.api.monitor import NodeMonitor
-from raftify.raft.api.service_calls import Leadership, ServiceCalls
-from raftify.raft.api.wait import Wait, Watch
-from raftify.raft.service import Caller, Service, split_request
-from raftify.raft.state_machine import PersistentStateMachine, ServiceAttributes
-from raftify.raft.wire.report import LatencyHistogram, PeerMetrics, ReportedEntry, ReportedEvent
+from raftify.api.leader_tasks import LeaderTask
+from raftify.api.monitor import NodeMonitor
+from raftify.api.service_calls import Leadership, ServiceCalls
+from raftify.api.wait import Wait, Watch
+from raftify.callers import Caller, Service, split_request
+from raftify.state_machine import PersistentStateMachine, ServiceAttributes
+from raftify.wire.report import LatencyHistogram, PeerMetrics, ReportedEntry, ReportedEvent
 
 __all__ = [
     "Caller",

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from benchmarks.driver import Program
 from benchmarks.load import IN_FLIGHT
-from raftify.raft.config.secret import generate_secret
+from raftify.config.secret import generate_secret
 
 _SOURCES = Path(__file__).parent
 _PYTHON = (sys.executable, "-m")

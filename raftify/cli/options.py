@@ -19,13 +19,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeAlias
 
 from raftify.cli.format import Decoders
+from raftify.client import RaftServiceClient, create_client
+from raftify.config import Config, TlsConfig
+from raftify.config.protection import with_environment
+from raftify.config.secret import Secret, read_secret_file
 from raftify.errors import ConfChangeRejected, ConfigError
 from raftify.errors.text import short_line
-from raftify.raft.client import RaftServiceClient, create_client
-from raftify.raft.config import Config, TlsConfig
-from raftify.raft.config.protection import with_environment
-from raftify.raft.config.secret import Secret, read_secret_file
-from raftify.raft.peers import Membership, label_of, split_addresses, with_port
+from raftify.peers import Membership, label_of, split_addresses, with_port
 
 if TYPE_CHECKING:
     from raftify.monitoring.poller import ClusterPoller

@@ -29,12 +29,12 @@ import sys
 from pathlib import Path
 from typing import Any, Final
 
+from raftify.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
+from raftify.config.protection import SECRET_VARIABLES
 from raftify.errors import ConfigError
 from raftify.errors.arguments import user_path
 from raftify.errors.text import printable
-from raftify.raft.config.load import ADDRESS_VARIABLE, PROFILE_VARIABLE, read_toml
-from raftify.raft.config.protection import SECRET_VARIABLES
-from raftify.raft.peers import DEFAULT_PORT, split_addresses
+from raftify.peers import DEFAULT_PORT, split_addresses
 
 #: The settings of a profile that are paths of credentials. Each setting, except `address`, has the
 #: name of its option in the parsed arguments.

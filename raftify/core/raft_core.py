@@ -1,7 +1,7 @@
 """RaftCore, the state of one Raft node and the transitions between its roles.
 
 The handlers of the messages are functions in other modules. RaftCore receives them in tables
-(`handlers/table.py`), because importing them would be a cycle.
+(`core/step.py`), because importing them would be a cycle.
 """
 
 from __future__ import annotations
@@ -11,12 +11,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final
 
+from raftify.core.confchange import restore as restore_configuration
 from raftify.core.config import RaftConfig
-from raftify.core.log.raft_log import RaftLog
-from raftify.core.log.storage import Storage
-from raftify.core.membership.confchange import restore as restore_configuration
-from raftify.core.membership.tracker import ProgressTracker
+from raftify.core.raft_log import RaftLog
 from raftify.core.read_only import ReadOnly, ReadState
+from raftify.core.storage import Storage
+from raftify.core.tracker import ProgressTracker
 from raftify.core.types import (
     INVALID_ID,
     INVALID_INDEX,

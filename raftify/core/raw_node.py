@@ -12,27 +12,27 @@ from enum import Enum
 from functools import wraps
 from typing import Concatenate, Final, ParamSpec, TypeVar
 
+from raftify.core import apply_conf_change, election, leader, read_index, replication
+from raftify.core import snapshot as snapshots
+from raftify.core.confchange_codec import (
+    encode_conf_change,
+    encode_conf_change_v2,
+    into_v2,
+)
 from raftify.core.config import RaftConfig
-from raftify.core.handlers import apply_conf_change, election, leader, read_index, replication
-from raftify.core.handlers import snapshot as snapshots
-from raftify.core.handlers.leader import transfer_message
-from raftify.core.handlers.replication import (
+from raftify.core.leader import transfer_message
+from raftify.core.raft_core import RaftCore
+from raftify.core.ready import LightReady, Ready
+from raftify.core.ready_queue import ReadyQueue
+from raftify.core.replication import (
     bcast_append,
     maybe_commit,
     send_append,
     send_append_aggressively,
 )
-from raftify.core.handlers.table import HANDLERS
-from raftify.core.log.storage import Storage
-from raftify.core.membership.confchange_codec import (
-    encode_conf_change,
-    encode_conf_change_v2,
-    into_v2,
-)
-from raftify.core.raft_core import RaftCore
-from raftify.core.ready import LightReady, Ready
-from raftify.core.ready_queue import ReadyQueue
 from raftify.core.status import ProgressStatus, Status, progress_status, status_of
+from raftify.core.step import HANDLERS
+from raftify.core.storage import Storage
 from raftify.core.types import (
     LOCAL_MESSAGE_TYPES,
     ConfChange,

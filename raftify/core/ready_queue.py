@@ -6,9 +6,9 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final
 
-from raftify.core.handlers.replication import on_persist_entries
 from raftify.core.raft_core import RaftCore
 from raftify.core.ready import LightReady, Ready
+from raftify.core.replication import on_persist_entries
 from raftify.core.types import Entry, HardState, Role, Snapshot
 from raftify.errors import InvariantViolation, LogTemporarilyUnavailable
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
-from raftify.core.membership.progress import Progress, ProgressState
-from raftify.core.membership.tracker import Configuration
+from raftify.core.progress import Progress, ProgressState
 from raftify.core.raft_core import RaftCore
+from raftify.core.tracker import Configuration
 from raftify.core.types import ConfState, HardState, Role, SoftState
 
 

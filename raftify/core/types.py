@@ -2,7 +2,7 @@
 
 They are slotted dataclasses that must be treated as immutable, because several components share
 them. They are not protobuf objects, whose fields take five times as long to read.
-`raftify.raft.wire` converts between the two. Enum values are those of raft-rs's eraftpb.
+`raftify.wire` converts between the two. Enum values are those of raft-rs's eraftpb.
 """
 
 from __future__ import annotations

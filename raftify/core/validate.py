@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftify.core.membership.confchange import restore
-from raftify.core.membership.tracker import ProgressTracker
+from raftify.core.confchange import restore
+from raftify.core.tracker import ProgressTracker
 from raftify.core.types import Message, MessageType
 from raftify.errors import ConfChangeRejected, MalformedMessage
 

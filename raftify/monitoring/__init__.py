@@ -1,6 +1,6 @@
 """Status, health checks, Prometheus metrics and the web console.
 
-This code presents the reports of nodes. A node creates its report in `raft/node/status/`.
+This code presents the reports of nodes. A node creates its report in `health/`.
 """
 
 from typing import Final

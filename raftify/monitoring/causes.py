@@ -31,9 +31,9 @@ from typing import Final
 
 from raftify.errors.text import format_days, format_seconds
 from raftify.monitoring.links import CHECK_LINK, Links
-from raftify.raft.peers import Membership, label_of
-from raftify.raft.wire.problem import Problem, ProblemKind
-from raftify.raft.wire.report import NodeReport, RunningState
+from raftify.peers import Membership, label_of
+from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.report import NodeReport, RunningState
 
 #: The degradations of a member. Each can cause the following ones.
 _KINDS: Final = (

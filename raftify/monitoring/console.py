@@ -35,13 +35,13 @@ from typing import Any, Final
 from aiohttp import WSMsgType, web
 from msgspec import json
 
+from raftify.config import Config
 from raftify.monitoring import ANSWER_TIMEOUT
 from raftify.monitoring.cluster_status import ClusterStatus
 from raftify.monitoring.poller import ClusterPoller
-from raftify.raft.config import Config
-from raftify.raft.peers import Address
-from raftify.raft.transport.http_listener import serve_app
-from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.peers import Address
+from raftify.transport.http_listener import serve_app
+from raftify.wire.problem import Problem, ProblemKind
 
 #: Seconds between two messages to a page.
 _SEND_INTERVAL: Final = 0.1

@@ -16,7 +16,7 @@ from importlib import import_module
 
 from raftify.errors.arguments import as_list, check_bool, require_extra, text
 from raftify.monitoring.source import monitor_of
-from raftify.raft.peers import Address
+from raftify.peers import Address
 
 
 @asynccontextmanager

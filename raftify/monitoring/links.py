@@ -13,7 +13,7 @@ Example: node 2 has had no probe from node 3 for eight election timeouts, and no
 node 2 a moment ago. Both nodes have run for longer. The link is cut in the direction from 3 to 2.
 
 A link that works, but is slow or loses messages, is found by the members themselves
-(`raft/node/shared/degradation.py`). Its `LinkState` has the `Problem`. These problems come from
+(`node/degradation.py`). Its `LinkState` has the `Problem`. These problems come from
 only one report, which names the most links, so that one fault is not shown twice.
 
 A `LinkState` also says whether one end has lost its leader, and has had no Raft message from the
@@ -27,9 +27,9 @@ from dataclasses import dataclass, replace
 from itertools import combinations
 from typing import Final
 
-from raftify.raft.peers import Membership, label_of
-from raftify.raft.wire.problem import Problem, ProblemKind
-from raftify.raft.wire.report import NodeReport
+from raftify.peers import Membership, label_of
+from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.report import NodeReport
 
 CHECK_LINK: Final = "check the network, firewall, MTU and certificates between these machines"
 #: A message that is younger than this many election timeouts shows that its sender runs. A node

@@ -19,13 +19,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final, Self
 
+from raftify.config import Config
+from raftify.config.protection import with_environment
 from raftify.errors import ConfigError, RaftifyError
 from raftify.monitoring.cluster_status import ClusterStatus, Observations
-from raftify.raft.config import Config
-from raftify.raft.config.protection import with_environment
-from raftify.raft.peers import Address
-from raftify.raft.transport import connect
-from raftify.raft.wire.report import NodeReport
+from raftify.peers import Address
+from raftify.transport import connect
+from raftify.wire.report import NodeReport
 
 #: Seconds between two calls to one node.
 POLL_INTERVAL: Final = 0.2

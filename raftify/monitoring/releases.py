@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftify.errors.text import short_line
-from raftify.raft.wire.report import NodeReport
+from raftify.wire.report import NodeReport
 
 _MAX_NAME_BYTES: Final = 200
 #: A text names at most this number of fields in one list.

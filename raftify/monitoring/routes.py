@@ -26,13 +26,13 @@ from functools import partial
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from raftify.api.monitor import NodeMonitor
 from raftify.errors import ConfigError
 from raftify.errors.arguments import require_extra
 from raftify.monitoring.console import add_console
-from raftify.raft.api.monitor import NodeMonitor
-from raftify.raft.peers import Address
-from raftify.raft.transport.http_listener import serve_app
-from raftify.raft.transport.interface import Health
+from raftify.peers import Address
+from raftify.transport.http_listener import serve_app
+from raftify.transport.interface import Health
 
 
 @asynccontextmanager

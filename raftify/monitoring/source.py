@@ -7,8 +7,8 @@ object without a monitor raises ConfigError.
 
 from __future__ import annotations
 
+from raftify.api.monitor import NodeMonitor
 from raftify.errors import ConfigError
-from raftify.raft.api.monitor import NodeMonitor
 
 
 def monitor_of(node: object) -> NodeMonitor:

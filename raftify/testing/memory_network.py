@@ -12,22 +12,22 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftify.callers import Caller
+from raftify.config import Config
 from raftify.core.types import Message, MessageType
 from raftify.errors import AddressInUse, NodeStopped, PeerRejected, PeerUnreachable, RaftifyError
-from raftify.raft.config import Config
-from raftify.raft.peers import Peer
-from raftify.raft.service import Caller
-from raftify.raft.transport.interface import (
+from raftify.peers import Peer
+from raftify.transport.interface import (
     Handshake,
     NodeApi,
-    PeerService,
+    PeerApi,
     RemoteNode,
     Transport,
     check_cluster_uid,
 )
-from raftify.raft.transport.outgoing.remote_node import RpcClient
-from raftify.raft.transport.protocol.rpcs import A, Q, Rpc
-from raftify.raft.wire.codec import message_from_wire, message_to_wire
+from raftify.transport.outgoing.remote_node import RpcClient
+from raftify.transport.protocol.rpcs import A, Q, Rpc
+from raftify.wire.codec import message_from_wire, message_to_wire
 
 
 class MemoryRemote(RpcClient):
@@ -37,7 +37,7 @@ class MemoryRemote(RpcClient):
     `any_cluster=True`, it raises PeerRejected if the node belongs to another cluster.
     """
 
-    def __init__(self, find_service: Callable[..., PeerService]) -> None:
+    def __init__(self, find_service: Callable[..., PeerApi]) -> None:
         self._find_service = find_service
 
     @property
@@ -106,7 +106,7 @@ class MemoryNetwork:
         """Restore all connections."""
         self._cut.clear()
 
-    def find_service(self, source: str, target: str) -> PeerService:
+    def find_service(self, source: str, target: str) -> PeerApi:
         """Return the service of the node that listens at `target`.
 
         Raises:
@@ -127,13 +127,13 @@ class MemoryTransport(Transport):
 
     def __init__(self, address: str, network: MemoryNetwork) -> None:
         self.address = address
-        self.service: PeerService | None = None
+        self.service: PeerApi | None = None
         self._network = network
         self._peers: dict[int, str] = {}
         self._queues: dict[int, asyncio.Queue[Message]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
-    async def start(self, service: PeerService) -> None:
+    async def start(self, service: PeerApi) -> None:
         if self.address in self._network.listening:
             raise AddressInUse(f"another node of this network uses {self.address}")
         self.service = service
@@ -159,7 +159,7 @@ class MemoryTransport(Transport):
     def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
         return MemoryRemote(partial(self._find_service, address))
 
-    def _find_service(self, address: str, *, any_cluster: bool = False) -> PeerService:
+    def _find_service(self, address: str, *, any_cluster: bool = False) -> PeerApi:
         receiver = self._network.find_service(self.address, address)
         if self.service is not None and not any_cluster:
             own, theirs = self.service.handshake(), receiver.handshake()
@@ -214,7 +214,7 @@ class MemoryTransport(Transport):
         with suppress(NodeStopped):
             await receiver.service.receive([copied])
 
-    async def _send_snapshot(self, to: int, message: Message, target: PeerService) -> None:
+    async def _send_snapshot(self, to: int, message: Message, target: PeerApi) -> None:
         assert message.snapshot is not None
         assert self.service is not None
         success = False
@@ -229,7 +229,7 @@ class MemoryTransport(Transport):
                 self.service.report_snapshot(to, success=success)
 
 
-async def _copy(source: PeerService, target: PeerService, message: Message) -> None:
+async def _copy(source: PeerApi, target: PeerApi, message: Message) -> None:
     # Without a thread: it would take real time, but tests may use virtual time.
     assert message.snapshot is not None
     file = source.open_snapshot(message.snapshot)

@@ -21,7 +21,7 @@ from rich.terminal_theme import MONOKAI
 from rich.text import Text
 
 from raftify import Client, Config, TlsConfig, create_client
-from raftify.raft.transport.connection.authority import Authority
+from raftify.transport.connection.authority import Authority
 from tests.external.operations.browser import open_page
 from tests.support.cli_process import Servers
 from tests.support.programs import read_until

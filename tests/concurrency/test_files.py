@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from raftify.concurrency import files
-from raftify.raft.storage.backend import DiskFile
+from raftify.storage.backend import DiskFile
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs leases")
 

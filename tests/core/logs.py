@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftify.core.log.raft_log import RaftLog
+from raftify.core.raft_log import RaftLog
 from raftify.core.types import ConfState, Snapshot, SnapshotMetadata
 from tests.core.network import entries
 from tests.support.core.memory_storage import MemoryStorage

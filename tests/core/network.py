@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from typing import Any
 
+from raftify.core.confchange_codec import decode_conf_change, decode_conf_change_v2
 from raftify.core.config import RaftConfig
-from raftify.core.log.raft_log import RaftLog
-from raftify.core.membership.confchange_codec import decode_conf_change, decode_conf_change_v2
 from raftify.core.raft_core import RaftCore
+from raftify.core.raft_log import RaftLog
 from raftify.core.raw_node import RawNode, SnapshotStatus
 from raftify.core.read_only import ReadState
 from raftify.core.ready import LightReady, Ready

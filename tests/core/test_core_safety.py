@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import pytest
 
-from raftify.core.membership.confchange_codec import decode_conf_change, decode_conf_change_v2
+from raftify.core.confchange_codec import decode_conf_change, decode_conf_change_v2
 from raftify.core.raw_node import RawNode, SnapshotStatus
 from raftify.core.ready import LightReady, Ready
 from raftify.core.types import (

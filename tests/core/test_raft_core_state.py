@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftify.core.membership.progress import ProgressState
+from raftify.core.progress import ProgressState
 from raftify.core.raw_node import RawNode
 from raftify.core.read_only import ReadState
 from raftify.core.types import Entry, EntryType, Message, MessageType, Role

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.raft.config import Config
-from raftify.raft.transport import connect
-from raftify.raft.transport.interface import RemoteNode
+from raftify.config import Config
+from raftify.transport import connect
+from raftify.transport.interface import RemoteNode
 from tests.support.pages import DOCS, SNIPPET
 from tests.support.ports import free_address, free_ports
 from tests.support.programs import program, read_until

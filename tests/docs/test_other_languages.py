@@ -16,9 +16,9 @@ import pytest
 
 from examples.support.children import TOP
 from raftify import MemStorage, Raft, errors
-from raftify.raft.transport.connection.rpc_errors import status_of, typed_error_in
-from raftify.raft.wire.raft_service_pb2 import ProposeArgs
-from raftify.raft.wire.raft_service_pb2_grpc import RaftServiceStub
+from raftify.transport.connection.rpc_errors import status_of, typed_error_in
+from raftify.wire.raft_service_pb2 import ProposeArgs
+from raftify.wire.raft_service_pb2_grpc import RaftServiceStub
 from tests.support.ports import free_address
 
 PAGE = (TOP / "docs/programs/other-languages.md").read_text(encoding="utf-8")
@@ -35,7 +35,7 @@ def run_without_raftify(arguments: str, folder: Path) -> str:
 @pytest.mark.real
 async def test_the_program_proposes_through_a_follower(tmp_path: Path) -> None:
     (tmp_path / "protos").symlink_to(TOP / "protos")
-    run_without_raftify(re.findall(r"python (-m grpc_tools.*\\\n.*)", SECTION)[0], tmp_path)
+    run_without_raftify(re.findall(r"python (-m grpc_tools.*)", SECTION)[0], tmp_path)
     server, client = re.findall(r"(?s)```python\n(.*?)```", SECTION)
     (tmp_path / "propose.py").write_text(client)
     names: dict[str, Any] = {"__name__": "server"}

@@ -12,7 +12,7 @@ import pytest
 from examples.booking import web as booking
 from examples.booking.theater import SEATS, Theater
 from raftify import ChangesLost
-from raftify.raft.client.client import MAX_STREAMS_PER_MEMBER
+from raftify.client.client import MAX_STREAMS_PER_MEMBER
 from tests.support.states import Members, SimulatedClient, replicated
 
 #: More than one client can have watches on a cluster of one member.

@@ -90,7 +90,7 @@ async def test_the_database_of_another_log_is_rejected(tmp_path: Path) -> None:
 @pytest.mark.real
 @pytest.mark.timeout(180)
 async def test_a_copy_of_the_service_runs_its_timer_only_on_the_leader(tmp_path: Path) -> None:
-    shutil.copy(TOP / "examples/sqlite_counters.py", tmp_path / "service.py")
+    shutil.copy(TOP / "examples/sqlite_counters.py", tmp_path / "callers.py")
     ports = {free_address(): free_port() for _ in range(3)}
 
     async def call(method: str, address: str, path: str = "") -> Any:
@@ -100,7 +100,7 @@ async def test_a_copy_of_the_service_runs_its_timer_only_on_the_leader(tmp_path:
 
     async def start(address: str) -> Process:
         service = program(
-            "service.py", "--address", address, "--cluster", ",".join(ports), "--timer", "0.2",
+            "callers.py", "--address", address, "--cluster", ",".join(ports), "--timer", "0.2",
             "--port", str(ports[address]), "--data-dir", str(ports[address]), cwd=tmp_path,
         )  # fmt: skip
         process = await stack.enter_async_context(service)

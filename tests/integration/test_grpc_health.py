@@ -18,8 +18,8 @@ from raftify import (
     Raft,
     TlsConfig,
 )
-from raftify.raft.transport.connection.authority import Authority
-from raftify.raft.transport.connection.tls import channel_credentials
+from raftify.transport.connection.authority import Authority
+from raftify.transport.connection.tls import channel_credentials
 from tests.support.ports import free_address
 
 pytestmark = pytest.mark.real

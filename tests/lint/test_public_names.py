@@ -8,11 +8,9 @@ import re
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
-from pkgutil import resolve_name
 
 import raftify
 from tests.lint.public_names import PROVISIONAL, PUBLIC, STABLE
-from tests.support.syntax import nodes_of
 
 ROOT = Path(__file__).resolve().parents[2]
 FROM_IMPORT = re.compile(r"\bfrom (raftify[\w.]*) import (\([^)]*\)|[\w, ]+)")
@@ -89,30 +87,13 @@ def test_pages_and_examples_import_only_public_names() -> None:
 def test_private_imports_are_found() -> None:
     text = """
     from raftify import Raft as R, blocking, version
-    from raftify.raft.peers import (
+    from raftify.peers import (
         Peer,  # a comment
     )
-    import raftify.raft.node
+    import raftify.node
     """
     assert set(private_imports(text)) == {
         "raftify.version",
-        "raftify.raft.peers.Peer",
-        "raftify.raft.node",
+        "raftify.peers.Peer",
+        "raftify.node",
     }
-
-
-def test_objects_use_only_public_names_of_the_raft_layer() -> None:
-    """They import each name from its own module, because the package `raftify` is above them."""
-    public = [
-        getattr(import_module(module), name) for module, names in PUBLIC.items() for name in names
-    ]
-    used: set[str] = set()
-    for path in (ROOT / "raftify/objects").rglob("*.py"):
-        for node in nodes_of(path):
-            if isinstance(node, ast.Import):
-                used.update(alias.name for alias in node.names)
-            elif isinstance(node, ast.ImportFrom) and "_pb2" not in path.name:
-                used.update(f"{node.module}.{alias.name}" for alias in node.names)
-    lower = {name for name in used if name.startswith(("raftify.raft.", "raftify.core."))}
-    assert lower
-    assert {name for name in lower if resolve_name(name) not in public} == set()

@@ -12,10 +12,10 @@ PACKAGE = Path(__file__).resolve().parents[2] / "raftify"
 #: The modules of the core that a driver needs. All others are behind `RawNode`.
 FOR_DRIVERS = {
     "config",
-    "log.entry_size",
-    "log.storage",
-    "membership.confchange_codec",
-    "membership.progress",
+    "entry_size",
+    "storage",
+    "confchange_codec",
+    "progress",
     "raw_node",
     "ready",
     "status",

@@ -13,8 +13,8 @@ import pytest
 
 from raftify.cli.main import main
 from raftify.errors import Overloaded, Rejected
-from raftify.raft.wire.records import BackupChunk
 from raftify.testing.simulation import SimulatedNode
+from raftify.wire.records import BackupChunk
 from tests.support.states import Bank, Members, all_records, replicated
 
 Capture = pytest.CaptureFixture[str]
@@ -37,7 +37,7 @@ def restored(tmp_path: Path, capsys: Capture) -> Any:
             data += chunk.data
         file.write_bytes(data)
         # The addresses and the time in the backup are simulated.
-        with patch("raftify.cli.commands.backup.prepare_restore", return_value=0):
+        with patch("raftify.cli.backup.prepare_restore", return_value=0):
             assert main(["restore", str(file), "--data-dir", directory, "--address=new:1"]) == 0
         capsys.readouterr()
         with ThreadPoolExecutor() as pool:  # the command needs its own event loop

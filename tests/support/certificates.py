@@ -9,7 +9,7 @@ from typing import Any
 
 import trustme
 
-from raftify.raft.config import TlsConfig
+from raftify.config import TlsConfig
 
 DAY = timedelta(days=1)
 HOST = "127.0.0.1"

@@ -11,12 +11,13 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import BinaryIO, TypeVar
 
+from raftify.callers import Caller
+from raftify.client import RaftServiceClient, create_client
+from raftify.config import Config
 from raftify.core.types import ConfChangeV2, ConfState, Message, Snapshot
 from raftify.errors import DeadlineExceeded, NotLeader, PeerRejected, PeerUnreachable, RaftifyError
-from raftify.raft.client import RaftServiceClient, create_client
-from raftify.raft.config import Config
-from raftify.raft.latency import Latencies
-from raftify.raft.peers import (
+from raftify.latency import Latencies
+from raftify.peers import (
     ClusterJoinTicket,
     ClusterView,
     DiscoveryAnswer,
@@ -25,11 +26,10 @@ from raftify.raft.peers import (
     Peers,
     ReservedId,
 )
-from raftify.raft.service import Caller
-from raftify.raft.transport.grpc_transport import GrpcTransport
-from raftify.raft.transport.interface import CallerRole, Handshake, Health, NodeApi, VerifiedCaller
-from raftify.raft.wire.records import BackupChunk, SnapshotSink, StreamPart
-from raftify.raft.wire.report import NodeReport
+from raftify.transport.grpc_transport import GrpcTransport
+from raftify.transport.interface import CallerRole, Handshake, Health, NodeApi, VerifiedCaller
+from raftify.wire.records import BackupChunk, SnapshotSink, StreamPart
+from raftify.wire.report import NodeReport
 from tests.support.reports import report
 
 T = TypeVar("T")
@@ -255,7 +255,7 @@ class FakeRemote:
 
 
 class FakeService(FakeRemote):
-    """Lets a gRPC server call a FakeNode. Implements PeerService for clients, but not for peers."""
+    """Lets a gRPC server call a FakeNode. Implements PeerApi for clients, but not for peers."""
 
     def __init__(self, node: FakeNode) -> None:
         super().__init__(node)

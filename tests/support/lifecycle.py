@@ -9,9 +9,9 @@ from functools import partial
 
 import pytest
 
+from raftify.cluster.discovery import ClusterSettings
 from raftify.errors import DeadlineExceeded, RaftifyError
-from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.state_machine import AbstractStateMachine
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode
 from tests.support.simulation import FEW_HEARTBEATS, simulated
 

@@ -9,14 +9,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, Self
 
+from raftify.api.raft import Raft
+from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
-from raftify.raft.api.raft import Raft
-from raftify.raft.config import Config
-from raftify.raft.peers import Membership, Peers, ReservedId
-from raftify.raft.storage.interface import StableStorage
-from raftify.raft.storage.lmdb.storage import LmdbStorage
-from raftify.raft.wire.report import RunningState
+from raftify.peers import Membership, Peers, ReservedId
+from raftify.storage.interface import StableStorage
+from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.wire.report import RunningState
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 

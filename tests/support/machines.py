@@ -6,7 +6,7 @@ import json
 from collections import Counter
 
 from raftify.errors import RejectEntry
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.state_machine import AbstractStateMachine
 
 
 class Tally(AbstractStateMachine):

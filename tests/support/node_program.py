@@ -26,13 +26,13 @@ import logging
 import sys
 from dataclasses import replace
 
+from raftify.api.raft import Raft
 from raftify.concurrency.event_loop import new_event_loop
+from raftify.config import Config, TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import RaftifyError
-from raftify.raft.api.raft import Raft
-from raftify.raft.config import Config, TlsConfig
-from raftify.raft.peers import Peers
-from raftify.raft.storage.lmdb.storage import LmdbStorage
+from raftify.peers import Peers
+from raftify.storage.lmdb.storage import LmdbStorage
 from tests.support.machines import Tally
 
 

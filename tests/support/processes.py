@@ -9,9 +9,9 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, Self
 
+from raftify.client import create_client
+from raftify.config import Config
 from raftify.errors import RaftifyError
-from raftify.raft.client import create_client
-from raftify.raft.config import Config
 from tests.support.ports import free_address
 from tests.support.programs import end, start_python
 

@@ -11,6 +11,6 @@ import pytest
 def quick_start() -> Iterator[None]:
     """Applies to each test module that imports it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftify.raft.node.start.cluster_finder._LISTEN", 0.5)
-        patch.setattr("raftify.raft.node.start.cluster_finder._LISTEN_BEFORE_LEADING", 0.1)
+        patch.setattr("raftify.cluster.bootstrap._LISTEN", 0.5)
+        patch.setattr("raftify.cluster.bootstrap._LISTEN_BEFORE_LEADING", 0.1)
         yield

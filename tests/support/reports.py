@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from raftify.raft.wire.report import NodeReport, decode_report
+from raftify.wire.report import NodeReport, decode_report
 
 MEMBERS = {"index": 1, "voters": [1, 2, 3], "peers": {i: {"address": f"n:{i}"} for i in (1, 2, 3)}}
 

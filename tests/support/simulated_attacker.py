@@ -8,18 +8,18 @@ from random import Random
 
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import NodeRemoved, RaftifyError
-from raftify.raft.transport.interface import Handshake, PeerService
-from raftify.raft.transport.protocol.handshake import (
+from raftify.testing.fault_injection.context import NotPossible, RunContext
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.network import ConnectionBroken, Host, Port
+from raftify.testing.simulation.rpc import SimulatedRemote
+from raftify.transport.interface import Handshake, PeerApi
+from raftify.transport.protocol.handshake import (
     peer_metadata,
     read_handshake,
     receiver_proof,
     sender_proof,
 )
-from raftify.raft.wire.codec import decode_error, encode_error
-from raftify.testing.fault_injection.context import NotPossible, RunContext
-from raftify.testing.simulation import SimulatedCluster, SimulatedNode
-from raftify.testing.simulation.network.network import ConnectionBroken, Host, Port
-from raftify.testing.simulation.network.rpc import SimulatedRemote
+from raftify.wire.codec import decode_error, encode_error
 
 HOST = Host("attacker", None)
 ADDRESS = "attacker:1"
@@ -42,7 +42,7 @@ def forged_handshake(node: SimulatedNode, from_id: int, store_id: str = "guess")
 
 
 async def deliver(
-    cluster: SimulatedCluster, node: SimulatedNode, action: Callable[[PeerService], None]
+    cluster: SimulatedCluster, node: SimulatedNode, action: Callable[[PeerApi], None]
 ) -> RaftifyError | None:
     """Run `action` in the process of `node`, as its transport would. Return the error."""
 
@@ -89,7 +89,7 @@ async def attack_by_outsider(context: RunContext, random: Random) -> None:
     if random.random() < 0.3:
         handshake = replace(handshake, sender_proof=guess)
 
-    def attack(service: PeerService) -> None:
+    def attack(service: PeerApi) -> None:
         is_same = (
             node.running and node.start_count == start_count and service.api is node.runtime.api
         )

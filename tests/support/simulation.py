@@ -9,12 +9,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 
+from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfChangeSingle, ConfChangeType, ConfChangeV2
 from raftify.errors import RaftifyError
-from raftify.raft.config import Config
-from raftify.raft.peers import Membership
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.peers import Membership
+from raftify.state_machine import AbstractStateMachine
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from tests.support.machines import Tally

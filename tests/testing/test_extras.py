@@ -47,7 +47,7 @@ def test_the_import_loads_no_library_that_only_some_programs_need() -> None:
         ("pytest", "raftify.testing import StateMachineSuite", "pip install pytest"),
         (
             "rocksdict",
-            "raftify.raft.storage.rocksdb import RocksDbStorage",
+            "raftify.storage.rocksdb import RocksDbStorage",
             "pip install 'raftify-py[rocksdb]'",
         ),
     ],

@@ -26,7 +26,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from raftify.cli.commands.backup import save_backup
+from raftify.cli.backup import save_backup
 from raftify.cli.export.database import ExportSummary, write_database
 from raftify.cli.objects.rebuild import rebuilt_replica
 from raftify.cli.objects.tables import is_source_a_path
@@ -36,7 +36,7 @@ from raftify.errors import ConfigError, StorageError
 from raftify.errors.arguments import user_path
 from raftify.errors.text import printable
 from raftify.objects.store.replica import Replica
-from raftify.raft.storage.backend import os_errors, sync_directory
+from raftify.storage.backend import os_errors, sync_directory
 
 #: The first bytes of each SQLite file.
 _MAGIC: Final = b"SQLite format 3\0"

@@ -21,6 +21,7 @@ from msgspec import to_builtins
 from raftify.cli.objects.tables import needs_state_class
 from raftify.cli.options import open_client
 from raftify.cli.output import print_json
+from raftify.client import RaftServiceClient
 from raftify.errors import (
     ConfigError,
     MalformedMessage,
@@ -37,7 +38,6 @@ from raftify.objects.leader.calls.json_calls import (
     unknown_method,
 )
 from raftify.objects.values.json_calls import describe_size
-from raftify.raft.client import RaftServiceClient
 
 #: The exit codes after an exception in the `raises` of the method, and after an unknown outcome.
 _EXIT_DECLARED: Final = 3

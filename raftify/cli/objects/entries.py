@@ -29,8 +29,8 @@ from raftify.objects.store.records import FRAMEWORK, SHAPE, ChangeEntry, Changes
 from raftify.objects.store.snapshot import MAGIC, read_records
 from raftify.objects.values.display import show_key, show_value
 from raftify.objects.values.keys import KeyLayout
-from raftify.raft.sessions import split_snapshot, without_header
-from raftify.raft.storage import LogReader
+from raftify.sessions import split_snapshot, without_header
+from raftify.storage import LogReader
 
 #: This many entries at the beginning of the log are searched for a shape. A log without a snapshot
 #: of the records has its first shape there, and the selected entries can begin later.

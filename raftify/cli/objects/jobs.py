@@ -35,6 +35,7 @@ from raftify.cli.objects.tables import (
 )
 from raftify.cli.options import open_client
 from raftify.cli.output import print_json, print_result, print_warning
+from raftify.client import RaftServiceClient
 from raftify.errors import ConfigError, MalformedMessage, Rejected
 from raftify.errors.text import printable
 from raftify.objects.api.upgrading import run_through_upgrade
@@ -53,7 +54,6 @@ from raftify.objects.store.jobs import (
 from raftify.objects.store.pages import PageRequest, RecordPage
 from raftify.objects.values.display import show_value
 from raftify.objects.values.methods import failure_message, is_failure, split_call
-from raftify.raft.client import RaftServiceClient
 
 #: The maximum number of jobs in a page. `--all` sends the requests for a page concurrently, so that
 #: they share log entries.

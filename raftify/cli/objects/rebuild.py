@@ -9,11 +9,11 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from raftify.api.replay import ReplayProgress
 from raftify.cli.output import ProgressReport, print_warning
 from raftify.objects.api.rebuild import temporary_replica
 from raftify.objects.store.records import StoreReader
 from raftify.objects.store.replica import Replica
-from raftify.raft.api.replay import ReplayProgress
 
 
 class _PrintedProgress(ProgressReport, ReplayProgress):

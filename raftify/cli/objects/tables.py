@@ -27,6 +27,7 @@ from msgspec.structs import replace
 from raftify.cli.objects.rebuild import rebuilt_records
 from raftify.cli.options import client_config, open_client
 from raftify.cli.output import make_console, print_json, print_warning, rows_table
+from raftify.client import RaftServiceClient
 from raftify.errors import (
     ConfigError,
     MalformedMessage,
@@ -51,8 +52,7 @@ from raftify.objects.store.pages import (
 from raftify.objects.store.records import after_prefix, field_prefix
 from raftify.objects.values.display import describe_field, parse_bound, show_key, show_value
 from raftify.objects.values.keys import FieldLayout
-from raftify.raft.client import RaftServiceClient
-from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 
 #: A function that returns the page for a request, from any source.
 ReadPage: TypeAlias = Callable[[PageRequest], Awaitable[RecordPage]]

@@ -22,7 +22,7 @@ from typing import Any
 from raftify.cli.options import client_config
 from raftify.concurrency.event_loop import new_event_loop
 from raftify.concurrency.lifespan import handle_signal
-from raftify.concurrency.processes.subprocesses import Startup
+from raftify.concurrency.subprocesses import Startup
 from raftify.concurrency.tasks import run_shielded
 from raftify.errors import CodeUnavailable, ConfigError
 from raftify.objects.api.client import Client

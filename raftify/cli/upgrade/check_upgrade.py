@@ -31,7 +31,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from raftify.cli.commands.backup import save_backup
+from raftify.cli.backup import save_backup
 from raftify.cli.format import Decoders
 from raftify.cli.options import (
     Commands,
@@ -42,16 +42,16 @@ from raftify.cli.options import (
 from raftify.cli.output import format_bytes, print_json, print_problem, print_warning
 from raftify.errors import ConfigError, RaftifyError, Rejected, StorageError
 from raftify.errors.text import printable
-from raftify.raft.peers import Address, label_of, split_addresses, with_port
-from raftify.raft.storage.history.backup_file import check_backup_argument
-from raftify.raft.transport.outgoing.remote_node import GrpcRemoteNode
-from raftify.raft.wire.report import NodeReport
+from raftify.peers import Address, label_of, split_addresses, with_port
+from raftify.storage.history.backup_file import check_backup_argument
+from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.wire.report import NodeReport
 
 #: The pause of a cluster, divided by the CPU time of the trial. The members also write each step to
 #: their logs, and the leader waits for a majority.
 PAUSE_FACTOR: Final = 2.0
 #: The quota reserves this many bytes of disk for each byte of records: the file itself, two
-#: snapshots, and the file that an installed snapshot fills (`raft/node/loop/quota.py`).
+#: snapshots, and the file that an installed snapshot fills (`node/loop/quota.py`).
 _COPIES: Final = 4
 _EXIT_REFUSED: Final = 1
 _EXIT_UNKNOWN: Final = 3

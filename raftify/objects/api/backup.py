@@ -23,6 +23,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import TYPE_CHECKING, Generic, NoReturn
 
+from raftify.api.replay import ReplayProgress
 from raftify.errors import ConfigError, MalformedMessage, StorageCorrupted, UpgradeRefused
 from raftify.errors.arguments import user_path
 from raftify.objects.api.rebuild import temporary_replica, upgrade_copy
@@ -35,7 +36,6 @@ from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.steps import Upgrade
 from raftify.objects.values.forms.basic import Mismatch
 from raftify.objects.values.methods import split_call
-from raftify.raft.api.replay import ReplayProgress
 
 
 def open_backup(state: type[S], path: str | os.PathLike[str], /) -> BackupReader[S]:

@@ -10,7 +10,7 @@ The class checks and encodes the call of a method, sends it through a `Raft` or 
   reads its own state, and a client normally reads on the leader. If that leader's release cannot
   read the data, the client repeats the query for a short time. Only a node can also read with a
   function such as a lambda. A client repeats a query after a silent member only if that member
-  uses child processes (`raft/client/crash_guard.py`).
+  uses child processes (`client/crash_guard.py`).
 - `watch` asks for the current revision, unless the caller gives one, and follows the later changes.
   A client gets them as a stream from a member.
 
@@ -41,6 +41,10 @@ from weakref import WeakKeyDictionary
 
 from msgspec import msgpack
 
+from raftify.api.raft import Raft
+from raftify.client import RaftServiceClient
+from raftify.client.session import Session
+from raftify.config import Config
 from raftify.errors import (
     ConfigError,
     DeadlineExceeded,
@@ -72,10 +76,6 @@ from raftify.objects.watch.change import Change, watched_keys
 from raftify.objects.watch.history import WatchRequest, WatchUpdate, watch_request
 from raftify.objects.watch.iterator import ClusterWatch, Contact
 from raftify.objects.watch.remote import decode_update, follow_cluster
-from raftify.raft.api.raft import Raft
-from raftify.raft.client import RaftServiceClient
-from raftify.raft.client.session import Session
-from raftify.raft.config import Config
 
 P = ParamSpec("P")
 R = TypeVar("R")

@@ -11,14 +11,14 @@ import os
 from collections.abc import Iterable
 from typing import Self, cast
 
+from raftify.api.raft import Raft
+from raftify.client import RaftServiceClient, create_client
+from raftify.client.session import Session
+from raftify.config import Config
+from raftify.config.protection import Secrets, with_arguments
 from raftify.errors import ConfigError
 from raftify.errors.arguments import check_bool
 from raftify.objects.api.caller import S, StateCaller
-from raftify.raft.api.raft import Raft
-from raftify.raft.client import RaftServiceClient, create_client
-from raftify.raft.client.session import Session
-from raftify.raft.config import Config
-from raftify.raft.config.protection import Secrets, with_arguments
 
 
 class Client(StateCaller[S]):

@@ -23,6 +23,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from raftify.api.raft import Raft
+from raftify.callers import Caller
+from raftify.client import RaftServiceClient
 from raftify.errors import (
     MalformedMessage,
     OutcomeUnknown,
@@ -41,9 +44,6 @@ from raftify.objects.leader.calls.json_calls import (
     encode_json_call,
 )
 from raftify.objects.prefixes import ADMINISTRATOR_PREFIX, JSON_PREFIX, METHODS_QUERY, RELAY_PREFIX
-from raftify.raft.api.raft import Raft
-from raftify.raft.client import RaftServiceClient
-from raftify.raft.service import Caller
 
 #: The caller of the queries that members pass to the leader. No certificate has this name, so they
 #: have their own share of the leader's limits.

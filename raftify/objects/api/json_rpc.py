@@ -36,6 +36,7 @@ from urllib.parse import quote
 from msgspec import to_builtins
 
 from raftify import errors
+from raftify.api.raft import Raft
 from raftify.errors import NotLeader, ProposalTooLarge, RaftifyError, UnsupportedCommand
 from raftify.errors.responses import response_too_large
 from raftify.errors.text import short_line
@@ -45,8 +46,7 @@ from raftify.objects.leader.calls.json_calls import JsonAnswer, find_method
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.json_calls import describe_size
-from raftify.raft.api.raft import Raft
-from raftify.raft.transport.services import (
+from raftify.transport.services import (
     GrpcCall,
     GrpcMethod,
     StatusCode,

@@ -43,9 +43,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final, cast
 
+from raftify.api.raft import Raft
+from raftify.callers import Caller, Service
 from raftify.concurrency.event_loop import monotonic
 from raftify.concurrency.tasks import BackgroundTasks, Deadline
 from raftify.concurrency.threads import MACHINE_THREAD, InterruptibleExecutor, ThreadWorker
+from raftify.config import Config
 from raftify.errors import (
     ConfigError,
     NodeStopped,
@@ -91,10 +94,7 @@ from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import split_call
 from raftify.objects.watch.history import ChangeHistory, WatchRequest, WatchUpdate
-from raftify.raft.api.raft import Raft
-from raftify.raft.config import Config
-from raftify.raft.service import Caller, Service
-from raftify.raft.wire.report import RunningState
+from raftify.wire.report import RunningState
 
 #: Seconds for which the stop waits for the cancelled tasks. This is enough, because a task does not
 #: wait for its thread.

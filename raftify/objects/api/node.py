@@ -23,8 +23,12 @@ from functools import partial
 from types import TracebackType
 from typing import Literal, Self
 
+from raftify.api.monitor import NodeMonitor
+from raftify.api.raft import Raft
 from raftify.concurrency.lifespan import in_several_workers, on_stop_signal, run_in_background
 from raftify.concurrency.tasks import run_shielded
+from raftify.config import Config
+from raftify.config.protection import Secrets, with_arguments
 from raftify.errors import ConfigError, StorageLocked
 from raftify.errors.arguments import check_bool, user_path
 from raftify.errors.text import line_logger
@@ -33,10 +37,6 @@ from raftify.objects.api.json_rpc import serve_json
 from raftify.objects.api.member import Member, MemberEnvironment, create_replica
 from raftify.objects.state.bases.locks import Locks
 from raftify.objects.store.replica import Replica
-from raftify.raft.api.monitor import NodeMonitor
-from raftify.raft.api.raft import Raft
-from raftify.raft.config import Config
-from raftify.raft.config.protection import Secrets, with_arguments
 
 
 class Node(Member[S]):

@@ -16,12 +16,12 @@ from typing import BinaryIO
 
 from msgspec import DecodeError
 
+from raftify.api.replay import ReplayProgress, replay
 from raftify.concurrency.wall_clock import time_after
 from raftify.errors import ConfigError
 from raftify.objects.state.context import Context
 from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.steps import Step, Upgrade
-from raftify.raft.api.replay import ReplayProgress, replay
 
 
 class _Copy(Replica):

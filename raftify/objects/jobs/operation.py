@@ -44,6 +44,8 @@ from typing import Final, NamedTuple
 
 from msgspec import MsgspecError, msgpack, structs
 
+from raftify.api.raft import Raft
+from raftify.callers import Caller
 from raftify.errors import PermissionDenied, RaftifyError, Rejected
 from raftify.objects.jobs.attempts import has_workers
 from raftify.objects.jobs.interventions import Operate
@@ -61,9 +63,7 @@ from raftify.objects.store.jobs import (
 )
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
-from raftify.raft.api.raft import Raft
-from raftify.raft.service import Caller
-from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind
 
 #: A job is late if it has been due for these seconds.
 _LATE_SECONDS: Final = 5.0

@@ -41,6 +41,7 @@ from typing import Final
 
 from msgspec import MsgspecError, msgpack
 
+from raftify.api.raft import Raft
 from raftify.concurrency.files import private_opener
 from raftify.concurrency.tasks import BackgroundTasks
 from raftify.concurrency.threads import run_in_pool
@@ -48,7 +49,6 @@ from raftify.errors import NodeStopped, RaftifyError
 from raftify.objects.jobs.operation import operate_request
 from raftify.objects.jobs.steps import Survived
 from raftify.objects.store.replica import Replica
-from raftify.raft.api.raft import Raft
 
 #: Election timeouts between two checks of the event loop.
 _CHECK_INTERVAL: Final = 0.1

@@ -36,7 +36,7 @@ from raftify.objects.store.records import Head
 from raftify.objects.store.replica import Replica
 
 if TYPE_CHECKING:  # child processes import this module, and must not load gRPC
-    from raftify.raft.api.raft import Raft
+    from raftify.api.raft import Raft
 
 #: The longest wait for the clocks of the other members, in election timeouts. It has a limit,
 #: because these members can be down.

@@ -33,6 +33,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from raftify.callers import split_request
 from raftify.errors import RaftifyError
 from raftify.objects.jobs.idempotency import split_key
 from raftify.objects.jobs.steps import RunTimer, decode_step
@@ -41,8 +42,7 @@ from raftify.objects.leader.executor import Request
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import WARNING_SECONDS, Replica
 from raftify.objects.values.methods import split_call
-from raftify.raft.service import split_request
-from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind
 
 #: The limits for the seconds of a pause. The longest one is half of the default timeout of a call.
 _MIN_PAUSE: Final = 0.1

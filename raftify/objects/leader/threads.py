@@ -40,10 +40,10 @@ from raftify.objects.leader.executor import Batch, Executor, ExecutorJob, Reques
 from raftify.objects.state.context import Interrupted, Overdue
 from raftify.objects.state.definition import Definition
 from raftify.objects.store.replica import Replica
-from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind
 
 if TYPE_CHECKING:  # child processes import this module, and must not load gRPC
-    from raftify.raft.api.raft import Raft
+    from raftify.api.raft import Raft
 
 #: Seconds between two checks whether an abandoned thread has ended.
 _CHECK_INTERVAL: Final = 1.0

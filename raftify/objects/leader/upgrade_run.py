@@ -35,7 +35,7 @@ from raftify.objects.leader.shapes import ShapeSwitch
 from raftify.objects.store.replica import Replica
 from raftify.objects.upgrades.migrations import RunMigration
 from raftify.objects.upgrades.plan import Plan
-from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind
 
 #: Seconds between two log lines with the progress.
 _LOG_SECONDS: Final = 10.0

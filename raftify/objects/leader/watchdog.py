@@ -39,7 +39,7 @@ from raftify.errors.debuggers import is_debugging
 from raftify.objects.leader.executor import IDLE, Batch, Request
 from raftify.objects.leader.threads import Runner
 from raftify.objects.store.replica import Replica
-from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind
 
 #: Seconds between two checks.
 _INTERVAL: Final = 0.25

@@ -32,7 +32,7 @@ from typing import BinaryIO, Final
 
 from msgspec import Struct
 
-from raftify.concurrency.processes.subprocesses import ClassReference
+from raftify.concurrency.subprocesses import ClassReference
 from raftify.errors.tracebacks import parse_stack
 from raftify.objects.failures import log_stack
 from raftify.objects.leader.executor import IDLE

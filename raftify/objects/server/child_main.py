@@ -34,7 +34,7 @@ from typing import Any, Final, NoReturn
 from msgspec import msgpack
 
 from raftify.concurrency.event_loop import tune_interpreter
-from raftify.concurrency.processes.subprocesses import load_class
+from raftify.concurrency.subprocesses import load_class
 from raftify.errors.logs import logs_around_setup
 from raftify.errors.tracebacks import place_of, with_place
 from raftify.objects.server.channel import blocking_socket, frame, is_readable, receive

@@ -41,7 +41,7 @@ from raftify.errors.tracebacks import with_place
 from raftify.objects.server.child import Child, ChildKind, Launch
 from raftify.objects.server.code import ClassCode, shapes_of
 from raftify.objects.server.memory import MemoryGuard, memory_limit, size_of
-from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind
 
 #: Seconds for the import and the function of `--setup`.
 _START_TIMEOUT: Final = 120.0
@@ -197,7 +197,7 @@ class Children:
             code.modules,
         )
         # A child imports this module, too, and must not load layer 1.
-        from raftify.raft.config.protection import SECRET_VARIABLES  # noqa: PLC0415
+        from raftify.config.protection import SECRET_VARIABLES  # noqa: PLC0415
 
         # A program that a command starts would inherit the secret.
         public = {

@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 
-from raftify.concurrency.processes.subprocesses import (
+from raftify.concurrency.subprocesses import (
     ClassReference,
     Startup,
     class_reference,

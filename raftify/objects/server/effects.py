@@ -53,7 +53,7 @@ from raftify.objects.state.context import Context
 from raftify.objects.state.definition import Definition
 from raftify.objects.state.jobs.effects import EFFECTS
 from raftify.objects.store.jobs import JobRecord
-from raftify.raft.wire.problem import Problem
+from raftify.wire.problem import Problem
 
 #: The limit for the children of one effect: the shared ones, or those for single jobs.
 _MAX_CHILDREN: Final = 4

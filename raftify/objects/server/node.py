@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Any
 
-from raftify.concurrency.processes.subprocesses import Startup
+from raftify.concurrency.subprocesses import Startup
 from raftify.concurrency.tasks import run_shielded
 from raftify.objects.api.caller import S
 from raftify.objects.api.member import MemberEnvironment

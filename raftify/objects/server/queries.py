@@ -80,7 +80,7 @@ from raftify.objects.store.lmdb.file import LmdbRecords, Summary
 from raftify.objects.store.records import FileId, Reader
 from raftify.objects.store.replica import Replica
 from raftify.objects.values.methods import encode_failure
-from raftify.raft.wire.problem import Problem, ProblemKind
+from raftify.wire.problem import Problem, ProblemKind
 
 #: A job takes no further query above these limits. The child may run only the first query, and the
 #: others would be copied again for each group.

@@ -49,6 +49,7 @@ from typing import Final, NamedTuple
 
 from msgspec import DecodeError, Struct, msgpack
 
+from raftify.api.raft import Raft
 from raftify.errors import (
     ChangesLost,
     DeadlineExceeded,
@@ -77,7 +78,6 @@ from raftify.objects.watch.conversions import (
     replaced_fields,
     selects,
 )
-from raftify.raft.api.raft import Raft
 
 #: Above this size in bytes, the history drops its oldest quarter.
 MAX_BYTES = 16 << 20

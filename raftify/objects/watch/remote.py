@@ -29,6 +29,7 @@ from typing import Final
 
 from msgspec import DecodeError, Raw, msgpack, structs
 
+from raftify.client import RaftServiceClient
 from raftify.concurrency.backoff import Backoff
 from raftify.errors import (
     ChangesLost,
@@ -43,7 +44,6 @@ from raftify.errors import (
 )
 from raftify.errors.reasons import ErrorReason
 from raftify.objects.watch.history import WatchRequest, WatchUpdate
-from raftify.raft.client import RaftServiceClient
 
 #: The additional attempts after Overloaded, which take about five seconds. This error can be brief:
 #: a member has no room to send one large change to many watches at the same time.

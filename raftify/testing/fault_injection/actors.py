@@ -7,6 +7,8 @@ from collections.abc import Awaitable, Callable, Hashable
 from random import Random
 from typing import Any
 
+from raftify.api.raft import Raft
+from raftify.client.client import RaftServiceClient
 from raftify.errors import (
     InvariantViolation,
     NodeRemoved,
@@ -15,8 +17,6 @@ from raftify.errors import (
     StorageError,
     StoreIdMismatch,
 )
-from raftify.raft.api.raft import Raft
-from raftify.raft.client.client import RaftServiceClient
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import (
     Actor,

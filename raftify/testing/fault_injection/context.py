@@ -10,9 +10,9 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import Any, TypeVar
 
+from raftify.config import Config
 from raftify.core.config import RaftConfig, ReadOnlyOption
 from raftify.errors import ConfigError, RaftifyError
-from raftify.raft.config import Config
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.workload import Workload
 from raftify.testing.history.recorder import Call, Recorder

@@ -10,10 +10,10 @@ import asyncio
 from dataclasses import replace
 from random import Random
 
-from raftify.raft.wire.problem import ProblemKind
 from raftify.testing.fault_injection.context import NotPossible, RunContext, sleep_until_end
-from raftify.testing.simulation.network.network import LinkConditions
+from raftify.testing.simulation.network import LinkConditions
 from raftify.testing.simulation.node import CRASH, SimulatedNode
+from raftify.wire.problem import ProblemKind
 
 #: Maximum number of seconds that a packet takes on a slow link.
 _MAX_PACKET_DELAY = 10.0

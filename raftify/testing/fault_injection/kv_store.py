@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterable, Sequence
 from random import Random
 from typing import Any, BinaryIO
 
-from raftify.raft.state_machine import AbstractStateMachine, BinaryWriter, StreamingStateMachine
+from raftify.state_machine import AbstractStateMachine, BinaryWriter, StreamingStateMachine
 from raftify.testing.fault_injection.workload import Workload
 from raftify.testing.history.history import History
 from raftify.testing.history.models import FifoQueue, KeyValue, Model

@@ -11,8 +11,8 @@ from dataclasses import dataclass, field
 from random import Random
 
 from raftify.errors import RaftifyError
-from raftify.raft.peers import Membership
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.peers import Membership
+from raftify.state_machine import AbstractStateMachine
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.actors import default_actors
 from raftify.testing.fault_injection.context import (

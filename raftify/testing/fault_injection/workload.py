@@ -7,7 +7,7 @@ from collections.abc import Hashable, Iterable, Sequence
 from random import Random
 from typing import Any
 
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.state_machine import AbstractStateMachine
 from raftify.testing.history.history import History
 from raftify.testing.history.models import Model
 

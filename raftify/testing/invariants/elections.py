@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from raftify.core.handlers.election import CAMPAIGN_TRANSFER
+from raftify.core.election import CAMPAIGN_TRANSFER
 from raftify.core.status import describe_configuration
 from raftify.core.types import INVALID_ID, Message, MessageType, Role
 from raftify.testing.invariants.base import Invariant, is_quorum

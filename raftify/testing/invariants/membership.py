@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from raftify.core.handlers.election import CAMPAIGN_TRANSFER
-from raftify.core.membership.confchange_codec import leave_joint
-from raftify.core.membership.tracker import Configuration
+from raftify.core.confchange_codec import leave_joint
+from raftify.core.election import CAMPAIGN_TRANSFER
 from raftify.core.status import describe_configuration
+from raftify.core.tracker import Configuration
 from raftify.core.types import Entry, Message, MessageType, Role
 from raftify.errors import MalformedMessage
-from raftify.raft.node.loop.conf_applier import decode_change
+from raftify.node.loop.conf_applier import decode_change
 from raftify.testing.invariants.base import (
     Invariant,
     LogInvariant,

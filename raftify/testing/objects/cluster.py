@@ -20,7 +20,10 @@ from dataclasses import dataclass, field
 from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar, cast
 from unittest.mock import patch
 
+from raftify.api.raft import Raft
+from raftify.client import RaftServiceClient
 from raftify.concurrency.event_loop import RealTimeLoop, monotonic
+from raftify.config import Config
 from raftify.errors import ConfigError, NodeStopped, PeerRejected
 from raftify.errors.reasons import ErrorReason
 from raftify.errors.responses import response_too_large
@@ -37,17 +40,14 @@ from raftify.objects.state.state import S, State
 from raftify.objects.store.overlay import Overlay
 from raftify.objects.store.records import Reader
 from raftify.objects.store.replica import Replica
-from raftify.raft.api.raft import Raft
-from raftify.raft.client import RaftServiceClient
-from raftify.raft.config import Config
-from raftify.raft.peers import Address, program_mismatch, split_addresses
-from raftify.raft.storage.memory import MemStorage
-from raftify.raft.transport.connection.channel import max_payload_bytes
+from raftify.peers import Address, program_mismatch, split_addresses
+from raftify.storage.memory import MemStorage
 from raftify.testing.memory_network import MemoryNetwork
 from raftify.testing.objects.clock import Clock
 from raftify.testing.objects.jobs import JobDriver
 from raftify.testing.objects.releases import checked_definition
 from raftify.testing.objects.upgrades import install, warn_about_held_jobs
+from raftify.transport.connection.channel import max_payload_bytes
 
 R = TypeVar("R")
 

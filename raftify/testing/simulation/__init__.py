@@ -10,8 +10,8 @@ from raftify.testing.simulation.cluster import (
     SimulationResult,
     simulate,
 )
-from raftify.testing.simulation.disk.disk import SimulatedDisk
-from raftify.testing.simulation.network.network import LinkConditions, SimulatedNetwork
+from raftify.testing.simulation.disk import SimulatedDisk
+from raftify.testing.simulation.network import LinkConditions, SimulatedNetwork
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import InvariantFailure, NodeView, Observer
 from raftify.testing.simulation.trace import Trace, sequence_diagram

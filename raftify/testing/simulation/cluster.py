@@ -14,17 +14,17 @@ from pathlib import Path
 from random import Random
 from typing import Any, ParamSpec, TypeVar
 
+from raftify.client import create_client
+from raftify.client.client import RaftServiceClient
+from raftify.config import Config
 from raftify.errors import ConfigError, RaftifyError
-from raftify.raft.client import create_client
-from raftify.raft.client.client import RaftServiceClient
-from raftify.raft.config import Config
-from raftify.raft.peers import ClusterJoinTicket, InitialRole, Peer, Peers
-from raftify.raft.state_machine import Machine, Machine_co
+from raftify.peers import ClusterJoinTicket, InitialRole, Peer, Peers
+from raftify.state_machine import Machine, Machine_co
 from raftify.testing.simulation.loop import Deadlock, SimulatedLoop
-from raftify.testing.simulation.network.network import Host, SimulatedNetwork
-from raftify.testing.simulation.network.rpc import SimulatedRemote
+from raftify.testing.simulation.network import Host, SimulatedNetwork
 from raftify.testing.simulation.node import NodeEnvironment, SimulatedNode
 from raftify.testing.simulation.observer import Observer
+from raftify.testing.simulation.rpc import SimulatedRemote
 from raftify.testing.simulation.trace import Failed, Trace
 
 P = ParamSpec("P")

@@ -12,22 +12,22 @@ from functools import partial
 from random import Random
 from typing import Any, Final, Generic, TypeVar, cast
 
-from raftify.concurrency.threads import Executors
-from raftify.core.raft_core import RaftCore
-from raftify.core.types import INVALID_ID, Entry, Message, Snapshot
-from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
-from raftify.raft.api.raft import Raft
-from raftify.raft.config import Config
-from raftify.raft.node.node import RaftNode
-from raftify.raft.node.start.discovery import ClusterSettings
-from raftify.raft.node.start.open_store import (
+from raftify.api.node import RaftNode
+from raftify.api.raft import Raft
+from raftify.cluster.discovery import ClusterSettings
+from raftify.cluster.open_store import (
     bootstrap_settings,
     open_data_directory,
     prepare_store,
 )
-from raftify.raft.peers import Address, ReservedId
-from raftify.raft.state_machine import Machine_co
-from raftify.testing.simulation.disk.disk import DiskContent, SimulatedDisk
+from raftify.concurrency.threads import Executors
+from raftify.config import Config
+from raftify.core.raft_core import RaftCore
+from raftify.core.types import INVALID_ID, Entry, Message, Snapshot
+from raftify.errors import NodeStopped, OutcomeUnknown, RaftifyError
+from raftify.peers import Address, ReservedId
+from raftify.state_machine import Machine_co
+from raftify.testing.simulation.disk import DiskContent, SimulatedDisk
 from raftify.testing.simulation.instrumentation import (
     WALL_CLOCK_START,
     InstrumentedNode,
@@ -36,8 +36,7 @@ from raftify.testing.simulation.instrumentation import (
     random_latency,
     random_read_count,
 )
-from raftify.testing.simulation.network.network import Host, SimulatedNetwork
-from raftify.testing.simulation.network.transport import SimulatedTransport
+from raftify.testing.simulation.network import Host, SimulatedNetwork
 from raftify.testing.simulation.observer import DurableView, ObserverDispatch
 from raftify.testing.simulation.process import IN_CALL, Process
 from raftify.testing.simulation.trace import (
@@ -47,6 +46,7 @@ from raftify.testing.simulation.trace import (
     describe_result,
     fingerprint,
 )
+from raftify.testing.simulation.transport import SimulatedTransport
 
 T = TypeVar("T")
 

@@ -11,7 +11,7 @@ from typing import Protocol
 
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import Entry, HardState, Message, Role, Snapshot
-from raftify.raft.peers import Membership
+from raftify.peers import Membership
 from raftify.testing.simulation.loop import SimulatedLoop
 from raftify.testing.simulation.trace import (
     Answered,

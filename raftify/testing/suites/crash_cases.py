@@ -12,8 +12,7 @@ import pytest
 
 from raftify.core.types import HardState
 from raftify.errors import StorageIdentityMismatch
-from raftify.raft.storage import MemStorage, StableStorage, StoreIdentity, WriteBatch
-from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.storage import MemStorage, StableStorage, StoreIdentity, WriteBatch
 from raftify.testing.suites.crash_writer import killed_writers
 from raftify.testing.suites.log_cases import Cases, StorageLocation
 from raftify.testing.suites.storage_data import (
@@ -25,6 +24,7 @@ from raftify.testing.suites.storage_data import (
     make_snapshot,
     take_step,
 )
+from raftify.wire.records import SnapshotDescriptor
 
 
 class ReopeningCases(Cases):

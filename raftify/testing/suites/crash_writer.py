@@ -22,12 +22,12 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from raftify.concurrency.event_loop import monotonic
-from raftify.concurrency.processes.subprocesses import (
+from raftify.concurrency.subprocesses import (
     class_reference,
     load_class,
     subprocess_environment,
 )
-from raftify.raft.storage import StableStorage
+from raftify.storage import StableStorage
 from raftify.testing.suites.log_cases import Cases
 from raftify.testing.suites.storage_data import take_step
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.core.log.entry_size import limit_size
+from raftify.core.entry_size import limit_size
 from raftify.core.types import (
     NO_LIMIT,
     Entry,
@@ -30,10 +30,8 @@ from raftify.errors import (
     StorageIdentityMismatch,
     Unavailable,
 )
-from raftify.raft.peers import Membership, Peer
-from raftify.raft.storage import StableStorage, WriteBatch
-from raftify.raft.wire.codec import encode_entry
-from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.peers import Membership, Peer
+from raftify.storage import StableStorage, WriteBatch
 from raftify.testing.suites.storage_data import (
     IDENTITY,
     MEMBERS,
@@ -41,6 +39,8 @@ from raftify.testing.suites.storage_data import (
     make_entries,
     make_snapshot,
 )
+from raftify.wire.codec import encode_entry
+from raftify.wire.records import SnapshotDescriptor
 
 
 class StorageLocation:

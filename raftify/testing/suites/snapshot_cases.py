@@ -14,9 +14,8 @@ from raftify.errors import (
     StorageCorrupted,
     StorageError,
 )
-from raftify.raft.peers import Membership
-from raftify.raft.storage import StableStorage, WriteBatch
-from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.peers import Membership
+from raftify.storage import StableStorage, WriteBatch
 from raftify.testing.suites.log_cases import Cases, StorageLocation
 from raftify.testing.suites.storage_data import (
     IDENTITY,
@@ -25,6 +24,7 @@ from raftify.testing.suites.storage_data import (
     make_entries,
     make_snapshot,
 )
+from raftify.wire.records import SnapshotDescriptor
 
 
 class LocalSnapshotCases(Cases):

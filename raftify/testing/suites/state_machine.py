@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable, Sequence
 from io import BytesIO
 from typing import cast
 
-from raftify.concurrency.processes.subprocesses import class_reference, subprocess_environment
+from raftify.concurrency.subprocesses import class_reference, subprocess_environment
 from raftify.errors import RejectEntry
-from raftify.raft.sessions import Rejection
-from raftify.raft.state_machine import (
+from raftify.sessions import Rejection
+from raftify.state_machine import (
     AbstractStateMachine,
     StreamingStateMachine,
     has_default_encode,

@@ -12,7 +12,7 @@ import json
 import sys
 from base64 import b64decode, b64encode
 
-from raftify.concurrency.processes.subprocesses import load_class
+from raftify.concurrency.subprocesses import load_class
 from raftify.testing.suites.state_machine import StateMachineSuite, apply_all, digest_of
 
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 import random
 
 from raftify.core.types import Entry, EntryType, HardState, Snapshot, SnapshotMetadata
-from raftify.raft.peers import Membership, Peer
-from raftify.raft.storage import StableStorage, StoreIdentity, WriteBatch
-from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.peers import Membership, Peer
+from raftify.storage import StableStorage, StoreIdentity, WriteBatch
+from raftify.wire.records import SnapshotDescriptor
 
 #: The identity and membership with which most tests initialize the store.
 IDENTITY = StoreIdentity("stores", 1, "store_id-1")

@@ -13,8 +13,8 @@ from copy import deepcopy
 from dataclasses import dataclass, replace
 from typing import Any
 
+from raftify.core.confchange_codec import decode_conf_change, decode_conf_change_v2
 from raftify.core.config import RaftConfig
-from raftify.core.membership.confchange_codec import decode_conf_change, decode_conf_change_v2
 from raftify.core.raw_node import RawNode
 from raftify.core.ready import LightReady, Ready
 from raftify.core.status import describe_conf_state

@@ -13,7 +13,7 @@ import json
 import sys
 from types import ModuleType
 
-from raftify.raft.node.start import cluster_finder
+from raftify.cluster import bootstrap as cluster_finder
 
 
 def run(end_mark: str) -> None:

@@ -22,6 +22,9 @@ follow_imports = skip
 # The guide for containers imports this module of the tutorial.
 [mypy-store]
 ignore_missing_imports = true
+# The reader of the page on other languages generates these modules.
+[mypy-raft_service_pb2,raft_service_pb2_grpc]
+ignore_missing_imports = true
 """
 
 

@@ -16,7 +16,7 @@ import pytest
 
 from raftify import Config, TlsConfig, create_client
 from raftify.monitoring.prometheus import METRICS
-from raftify.raft.transport.connection.authority import Authority
+from raftify.transport.connection.authority import Authority
 from scripts.generate import dashboard
 from tests.external.programs import require, run, started, until
 from tests.support.http import get

@@ -12,7 +12,7 @@ import pytest
 
 from raftify.errors import DeadlineExceeded, NotLeader
 from raftify.testing.simulation import SimulatedNode
-from raftify.testing.simulation.network.network import LinkConditions
+from raftify.testing.simulation.network import LinkConditions
 from tests.support.states import Bank, Members, SimulatedClient, replicated
 
 #: Seconds for a message between the leader and a follower.

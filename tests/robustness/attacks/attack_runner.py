@@ -17,9 +17,9 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
+from raftify.client import create_client
 from raftify.errors import RaftifyError
-from raftify.raft.client import create_client
-from raftify.raft.peers import Peer
+from raftify.peers import Peer
 from tests.robustness.attacks.memory_limits import (
     ELECTION_TIMEOUT,
     SETTINGS,

@@ -14,28 +14,28 @@ from dataclasses import dataclass, field, replace
 import grpc
 from google.protobuf.message import Message as ProtobufMessage
 
+from raftify.config import TlsConfig
 from raftify.core.types import Message, MessageType, Snapshot, SnapshotMetadata
 from raftify.errors import NodeRemoved, RaftifyError
-from raftify.raft.config import TlsConfig
-from raftify.raft.peers import Peer
-from raftify.raft.transport.connection.rpc_errors import (
+from raftify.peers import Peer
+from raftify.transport.connection.rpc_errors import (
     RpcContext,
     call_status,
     final_status,
     typed_error_in,
 )
-from raftify.raft.transport.connection.tls import server_credentials
-from raftify.raft.transport.protocol.handshake import (
+from raftify.transport.connection.tls import server_credentials
+from raftify.transport.protocol.handshake import (
     Metadata,
     is_accepted,
     read_handshake,
     rejection_proof,
     sender_proof,
 )
-from raftify.raft.wire import codec
-from raftify.raft.wire import raft_service_pb2 as pb
-from raftify.raft.wire.framing import first_chunk, pack_batch
-from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.wire import codec
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.framing import first_chunk, pack_batch
+from raftify.wire.records import SnapshotDescriptor
 from tests.robustness.attacks.malformed_requests import send_message_request
 from tests.support.attacks.target import CALL_SECONDS, SERVICE, Call, Target, adding, send_all
 

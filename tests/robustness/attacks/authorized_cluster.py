@@ -9,10 +9,10 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
-from raftify.raft.client import RaftServiceClient, create_client
-from raftify.raft.config import Config, TlsConfig
-from raftify.raft.peers import Peer
-from raftify.raft.transport.connection.authority import Authority
+from raftify.client import RaftServiceClient, create_client
+from raftify.config import Config, TlsConfig
+from raftify.peers import Peer
+from raftify.transport.connection.authority import Authority
 from tests.robustness.attacks.attacker import FORGED, OK, Attacker
 from tests.support.attacks.target import NON_MEMBER_ID, Target
 from tests.support.ports import free_address

@@ -8,10 +8,10 @@ from random import Random
 import grpc
 from google.protobuf.message import Message as ProtobufMessage
 
-from raftify.raft.config import Config
-from raftify.raft.transport.protocol.handshake import caller_metadata
-from raftify.raft.wire import eraftpb_pb2 as raftpb
-from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.config import Config
+from raftify.transport.protocol.handshake import caller_metadata
+from raftify.wire import eraftpb_pb2 as raftpb
+from raftify.wire import raft_service_pb2 as pb
 from tests.robustness.attacks.malformed_requests import FAR
 from tests.robustness.state_machine import FOR_ANOTHER_CLUSTER
 from tests.support.attacks.target import Target

@@ -11,11 +11,11 @@ from google.protobuf.message import Message as ProtobufMessage
 from google.protobuf.message_factory import GetMessageClass
 
 from raftify.core.types import Entry, Message, MessageType, Snapshot, SnapshotMetadata
-from raftify.raft.transport.protocol.handshake import SENDER_PROOF_KEY, Metadata, is_accepted
-from raftify.raft.wire import codec
-from raftify.raft.wire import raft_service_pb2 as pb
-from raftify.raft.wire.framing import first_chunk, pack_batch
-from raftify.raft.wire.records import SnapshotDescriptor
+from raftify.transport.protocol.handshake import SENDER_PROOF_KEY, Metadata, is_accepted
+from raftify.wire import codec
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.framing import first_chunk, pack_batch
+from raftify.wire.records import SnapshotDescriptor
 from tests.support.attacks.checksum import with_checksum
 from tests.support.attacks.fuzz_data import corrupted, field, fuzzed_message, nested
 from tests.support.attacks.target import LEARNER_IDS, LEARNER_STORE_ID, Target, send_all

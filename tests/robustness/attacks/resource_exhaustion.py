@@ -10,10 +10,10 @@ from random import Random
 
 import grpc
 
-from raftify.raft.config import Config
-from raftify.raft.transport.connection.rpc_errors import StreamEnded, write
-from raftify.raft.transport.protocol.handshake import Metadata
-from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.config import Config
+from raftify.transport.connection.rpc_errors import StreamEnded, write
+from raftify.transport.protocol.handshake import Metadata
+from raftify.wire import raft_service_pb2 as pb
 from tests.robustness.attacks.malformed_requests import forged_snapshot
 from tests.support.attacks.checksum import with_checksum
 from tests.support.attacks.fuzz_data import field, varint

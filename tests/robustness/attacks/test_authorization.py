@@ -37,10 +37,10 @@ from raftify.errors import (
     RejectEntry,
     StoreIdMismatch,
 )
-from raftify.raft.transport.connection.rpc_errors import write
-from raftify.raft.transport.protocol.handshake import TO_KEY
-from raftify.raft.wire import raft_service_pb2 as pb
-from raftify.raft.wire.framing import pack_batch
+from raftify.transport.connection.rpc_errors import write
+from raftify.transport.protocol.handshake import TO_KEY
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.framing import pack_batch
 from tests.robustness.attacks.attacker import FORGED, OK, Attacker, Result, result_of
 from tests.robustness.attacks.authorized_cluster import (
     FORGED_TERM,

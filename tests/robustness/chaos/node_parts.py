@@ -8,12 +8,12 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from raftify.raft.config import Config
-from raftify.raft.peers import Peer
-from raftify.raft.storage.interface import WriteBatch
-from raftify.raft.storage.lmdb.storage import LmdbStorage
-from raftify.raft.transport.grpc_transport import GrpcTransport
-from raftify.raft.transport.interface import RemoteNode
+from raftify.config import Config
+from raftify.peers import Peer
+from raftify.storage.interface import WriteBatch
+from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.transport.grpc_transport import GrpcTransport
+from raftify.transport.interface import RemoteNode
 
 
 class StallingStorage(LmdbStorage):

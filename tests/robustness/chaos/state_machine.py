@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import json
 
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.state_machine import AbstractStateMachine
 
 #: Maximum value of a counter. Any value above 1 is already an error.
 _MAX_COUNT = 255

@@ -12,8 +12,8 @@ from collections.abc import AsyncIterator, Awaitable
 from contextlib import AsyncExitStack, asynccontextmanager
 
 from examples.support.children import ChildFailed
+from raftify.client import RaftServiceClient
 from raftify.errors import PeerUnreachable, RaftifyError, Rejected
-from raftify.raft.client import RaftServiceClient
 from raftify.testing.history import Call, History, KeyValue, Outcome, Recorder
 from tests.robustness.chaos.cluster import Cluster, Machine
 from tests.robustness.state_machine import Write

@@ -7,9 +7,8 @@ from io import BytesIO
 from random import Random
 from unittest.mock import patch
 
-from raftify import AbstractStateMachine, errors
-from raftify.raft import sessions
-from raftify.raft.service import REQUEST, SESSION_PREFIX
+from raftify import AbstractStateMachine, errors, sessions
+from raftify.callers import REQUEST, SESSION_PREFIX
 from tests.robustness.fuzz.inputs import chance, damaged, key, number, steps
 
 

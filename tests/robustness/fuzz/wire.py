@@ -9,19 +9,19 @@ from random import Random
 from typing import Any
 
 from raftify import errors
-from raftify.core.membership.confchange_codec import (
+from raftify.core.confchange_codec import (
     decode_conf_change,
     decode_conf_change_v2,
     encode_conf_change_v2,
 )
 from raftify.core.raw_node import RawNode, SnapshotStatus
 from raftify.core.types import ConfState, Entry, EntryType, Message, MessageType
-from raftify.raft.peers import Address
-from raftify.raft.transport.interface import Handshake
-from raftify.raft.transport.protocol import handshake
-from raftify.raft.wire import codec, framing, health, records
-from raftify.raft.wire import eraftpb_pb2 as epb
-from raftify.raft.wire import raft_service_pb2 as pb
+from raftify.peers import Address
+from raftify.transport.interface import Handshake
+from raftify.transport.protocol import handshake
+from raftify.wire import codec, framing, health, records
+from raftify.wire import eraftpb_pb2 as epb
+from raftify.wire import raft_service_pb2 as pb
 from tests.robustness.fuzz.inputs import chance, damaged, key, message, number, steps, text
 from tests.support.attacks.checksum import with_checksum
 from tests.support.attacks.fuzz_data import fuzzed_message

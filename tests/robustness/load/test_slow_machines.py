@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from raftify.concurrency.tasks import settle
-from raftify.raft.transport.connection.authority import Authority
+from raftify.transport.connection.authority import Authority
 from tests.support.cli_process import Servers
 from tests.support.programs import needs_proc, read_until
 

@@ -8,7 +8,7 @@ from random import Random
 from typing import NamedTuple
 
 from raftify.errors import DeadlineExceeded, NodeStopped, OutcomeUnknown, PeerUnreachable
-from raftify.raft.peers import Membership, Peers
+from raftify.peers import Membership, Peers
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import RunContext
 from raftify.testing.simulation.node import SimulatedNode

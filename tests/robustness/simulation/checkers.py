@@ -8,12 +8,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
+from raftify.api.leader_tasks import LeaderTask
 from raftify.core.types import Entry, Message, MessageType
 from raftify.errors import NodeRemoved, NotALogDirectory, RaftifyError
-from raftify.raft.api.leader_tasks import LeaderTask
-from raftify.raft.peers import Membership
-from raftify.raft.storage.history.log_archive import ArchiveReader
-from raftify.raft.storage.log_state import BOOTSTRAP_INDEX
+from raftify.peers import Membership
+from raftify.storage.history.log_archive import ArchiveReader
+from raftify.storage.log_state import BOOTSTRAP_INDEX
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.fault_injection.runner import RECOVERY_TIMEOUT

@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
+from raftify.client.client import RaftServiceClient
 from raftify.errors import OutcomeUnknown, RaftifyError
 from raftify.errors.reasons import ErrorReason
-from raftify.raft.client.client import RaftServiceClient
 from raftify.testing.fault_injection.actors import WorkloadClient
 from raftify.testing.fault_injection.context import RunContext, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from random import Random
 
-from raftify.core.membership.progress import ProgressState
+from raftify.core.progress import ProgressState
 from raftify.core.types import Message
 from raftify.testing.fault_injection.context import (
     Actor,
@@ -16,7 +16,7 @@ from raftify.testing.fault_injection.context import (
     sleep_until_end,
 )
 from raftify.testing.invariants.base import is_conf_change
-from raftify.testing.simulation.network.network import LinkConditions
+from raftify.testing.simulation.network import LinkConditions
 from raftify.testing.simulation.node import SimulatedNode
 from raftify.testing.simulation.observer import NodeView, Observer
 from tests.robustness.simulation.requests import propose_many

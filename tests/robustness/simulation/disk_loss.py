@@ -16,7 +16,7 @@ from raftify.errors import (
     StorageError,
     StoreIdMismatch,
 )
-from raftify.raft.peers import InitialRole, Peers
+from raftify.peers import InitialRole, Peers
 from raftify.testing.fault_injection.context import (
     MachineState,
     NotPossible,

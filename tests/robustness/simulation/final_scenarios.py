@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 from random import Random
 
+from raftify.cluster.open_store import prepare_store
 from raftify.errors import ConfigError, DeadlineExceeded, OutcomeUnknown, StorageError
-from raftify.raft.node.start.open_store import prepare_store
-from raftify.raft.peers import Address
+from raftify.peers import Address
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import Actor, RunContext
 from raftify.testing.invariants import AllInvariants

@@ -11,7 +11,7 @@ KINDS = {
     "full": "tests.robustness.simulation.full_run",
     "focused": "tests.robustness.simulation.focused.run",
     "core": "tests.robustness.simulation.core.core_run",
-    "start": "tests.raft.node.start.lifecycle_run",
+    "start": "tests.cluster.lifecycle_run",
     "objects": "tests.robustness.simulation.objects.cluster_run",
     "releases": "tests.robustness.simulation.objects.release_run",
 }

@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager, contextmanager
 from random import Random
 from typing import TypeVar
 
+from raftify.client.membership import MembershipChanges
 from raftify.core.types import ConfChangeTransition
 from raftify.errors import PendingConfChange, RaftifyError, Rejected
-from raftify.raft.client.membership import MembershipChanges
-from raftify.raft.peers import ClusterJoinTicket, InitialRole, Membership, Peer, Peers
+from raftify.peers import ClusterJoinTicket, InitialRole, Membership, Peer, Peers
 from raftify.testing.fault_injection.context import (
     Actor,
     NotPossible,

@@ -8,9 +8,9 @@ from collections import deque
 from random import Random
 from typing import Any
 
+from raftify.client.client import RaftServiceClient
 from raftify.core.types import Message, MessageType
 from raftify.errors import ConfChangeRejected, ConfigError, OutcomeUnknown, RaftifyError
-from raftify.raft.client.client import RaftServiceClient
 from raftify.testing.fault_injection.context import (
     NotPossible,
     RunContext,

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from raftify.raft.api.raft import Raft
-from raftify.raft.api.wait import Wait
-from raftify.raft.client.client import RaftServiceClient
+from raftify.api.raft import Raft
+from raftify.api.wait import Wait
+from raftify.client.client import RaftServiceClient
 from raftify.testing import fault_injection
 from tests.robustness.simulation import watch_client
 
@@ -23,7 +23,7 @@ VARIABLES: dict[type, set[str]] = {
 EXCEPTIONS = {
     (Raft, "bootstrap"): "a simulated machine opens its own disk and creates the node itself",
     (Raft, "open"): "tests/support/lifecycle.py starts nodes in the same way",
-    (Raft, "ready"): "the random starts in tests/raft/node/start call it",
+    (Raft, "ready"): "the random starts in tests/cluster call it",
     (Raft, "monitor"): "it reads the report of `inspect` from other threads",
     (Raft, "run"): "the simulator runs the nodes",
     (Raft, "wait_until_stopped"): "SimulatedNode.ended waits for the end of the process",
@@ -39,7 +39,7 @@ EXCEPTIONS = {
     (RaftServiceClient, "check_streams"): "the simulated watches in tests/objects call it",
     (Raft, "state_machine"): "`read` passes the same object to its function",
     (Raft, "storage"): "the checks read the storage through the simulator",
-    (Raft, "session"): "tests/raft/api/test_sessions.py calls it",
+    (Raft, "session"): "tests/api/test_sessions.py calls it",
     (RaftServiceClient, "get_peers"): "it returns the peers of `get_cluster_view`",
     (RaftServiceClient, "addresses"): "only the watches of a class and the tools use it",
     (RaftServiceClient, "request_id"): "SimulatedCluster.ticket calls it",

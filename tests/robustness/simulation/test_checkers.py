@@ -10,18 +10,18 @@ from typing import Any
 
 import pytest
 
+from raftify.api.leader_tasks import LeaderTask
+from raftify.api.raft import Raft
+from raftify.api.wait import Wait, Watch
 from raftify.core.types import Entry
-from raftify.raft.api.leader_tasks import LeaderTask
-from raftify.raft.api.raft import Raft
-from raftify.raft.api.wait import Wait, Watch
-from raftify.raft.node.shared.state import NodeState
-from raftify.raft.node.status.metrics import MetricsCollector
-from raftify.raft.storage.history.log_archive import LogArchive
-from raftify.raft.wire.report import Metrics
+from raftify.health.metrics import MetricsCollector
+from raftify.node.state import NodeState
+from raftify.storage.history.log_archive import LogArchive
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import draw_run_config
 from raftify.testing.invariants.base import Configurations
 from raftify.testing.simulation import InvariantFailure
+from raftify.wire.report import Metrics
 from tests.robustness.simulation.checkers import TermBoundProposalChecker
 from tests.robustness.simulation.full_run import run_seed
 from tests.support.core.views import FakeNode

@@ -7,8 +7,8 @@ from collections import Counter
 from contextlib import suppress
 from random import Random
 
+from raftify.config import Config
 from raftify.core.types import Message, MessageType, Role
-from raftify.raft.config import Config
 from raftify.testing.fault_injection.context import NotPossible, RunContext
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.invariants import AllInvariants

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from raftify.errors import ConfigError
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.state_machine import AbstractStateMachine
 from raftify.testing import CheckFailed
 from raftify.testing.fault_injection import (
     Actor,

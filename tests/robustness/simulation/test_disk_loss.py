@@ -7,8 +7,8 @@ from random import Random
 
 import pytest
 
+from raftify.api.peer_handlers import PeerHandlers
 from raftify.errors import StoreIdMismatch
-from raftify.raft.node.service.peer_service import PeerServiceImpl
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection import RunContext
 from raftify.testing.fault_injection.kv_store import Store
@@ -82,7 +82,7 @@ def test_wiped_node_restarts_under_its_old_id_only_if_all_can_reject_it() -> Non
 
 def test_wiped_node_that_keeps_running_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only about one seed in eight depends on this report. The first such seed ends the test."""
-    monkeypatch.setattr(PeerServiceImpl, "report_rejected", lambda *_: None)
+    monkeypatch.setattr(PeerHandlers, "report_rejected", lambda *_: None)
     with pytest.raises(CheckFailed, match="still runs with a wiped disk"):
         list(map(lose_disk, range(60)))
 

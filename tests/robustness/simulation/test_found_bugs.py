@@ -13,40 +13,40 @@ from typing import Any
 
 import pytest
 
+from raftify.api.peer_handlers import PeerHandlers
+from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfState
 from raftify.errors import NodeRemoved, NodeStopped, RaftifyError
-from raftify.raft.config import Config
-from raftify.raft.node.service.peer_service import PeerServiceImpl
-from raftify.raft.node.shared.state import NodeState
-from raftify.raft.peers import Membership, Peer
-from raftify.raft.sessions import CLOCK_ENTRY
-from raftify.raft.storage.interface import StoreIdentity
-from raftify.raft.transport.interface import Handshake
+from raftify.node.state import NodeState
+from raftify.peers import Membership, Peer
+from raftify.sessions import CLOCK_ENTRY
+from raftify.storage.interface import StoreIdentity
 from raftify.testing.fault_injection import Actor, RunContext, run_seed
 from raftify.testing.fault_injection.actors import default_actors
 from raftify.testing.fault_injection.faults import starvation
 from raftify.testing.fault_injection.kv_store import Store
 from raftify.testing.fault_injection.runner import _cannot_learn_of_removal
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode, simulate
+from raftify.transport.interface import Handshake
 from tests.robustness.simulation.disk_loss import _try_find_removable_node
 from tests.robustness.simulation.helpers import context_of
 from tests.support.simulation import follower, simulated
 
 
-def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerServiceImpl:
+def node_8(errors: list[RaftifyError], probes: list[int]) -> PeerHandlers:
     """Return node 8 of a cluster with voters 5, 7 and 8 and learners 2 and 3."""
     peers = {i: Peer(i, f"n{i}:7000") for i in (2, 3, 5, 7, 8)}
     membership = Membership(5, ConfState((5, 7, 8), (2, 3)), peers, max_id=8)
     state = NodeState(StoreIdentity("c", 8, "own"), "n8:7000", membership)
-    service = PeerServiceImpl.__new__(PeerServiceImpl)
+    service = PeerHandlers.__new__(PeerHandlers)
     service._logged = {}
     service._state = state
     service._logger = logging.getLogger("raftify.tests")
     service._rejected_by = set()
     service._on_rejected = errors.append
     monitor: Any = SimpleNamespace(contact_members_soon=lambda: probes.append(len(probes)))
-    service._monitor = monitor
+    service._own_membership = monitor
     authenticator: Any = SimpleNamespace(is_from_member=lambda node_id, error: True)
     service._authenticator = authenticator
     return service
@@ -385,14 +385,14 @@ async def test_a_node_that_starts_is_called_again_as_soon_as_with_grpc(
     leader, node = await cluster.leader(), await follower(cluster)
     attempts: list[float] = []
 
-    def refuse(_: PeerServiceImpl, handshake: Handshake) -> None:
+    def refuse(_: PeerHandlers, handshake: Handshake) -> None:
         if handshake.from_id == leader.id:
             attempts.append(cluster.now)
         raise NodeStopped("it starts")
 
     node.crash()
     node.start()
-    monkeypatch.setattr(PeerServiceImpl, "check_handshake", refuse)
+    monkeypatch.setattr(PeerHandlers, "check_handshake", refuse)
     await cluster.until(lambda: len(attempts) == 5)
     # The random pause is at most 0.5 s after a lost connection, and at least 0.8 s after an error.
     assert max(later - earlier for earlier, later in pairwise(attempts)) < 0.6

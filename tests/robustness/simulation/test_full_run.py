@@ -13,13 +13,13 @@ from random import Random
 import pytest
 
 from raftify.errors import Rejected
-from raftify.raft.transport.incoming.query_server import QuerySession
-from raftify.raft.wire.raft_service_pb2 import ProposeItem
 from raftify.testing.fault_injection import RunContext, RunReport
 from raftify.testing.fault_injection.context import NotPossible, draw_run_config
 from raftify.testing.fault_injection.runner import summary
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import InvariantFailure
+from raftify.transport.incoming.query_server import QuerySession
+from raftify.wire.raft_service_pb2 import ProposeItem
 from tests.robustness.simulation.__main__ import main
 from tests.robustness.simulation.bootstrap import BootstrapMethod, draw_bootstrap
 from tests.robustness.simulation.full_run import run_seed

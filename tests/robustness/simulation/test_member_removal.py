@@ -9,12 +9,12 @@ from typing import Any
 
 import pytest
 
+from raftify.api import join_leave
+from raftify.cluster import own_membership as membership_monitor
+from raftify.config import Config
 from raftify.core.config import RaftConfig
 from raftify.core.types import ConfState
-from raftify.raft.api import join_leave
-from raftify.raft.config import Config
-from raftify.raft.node.membership import monitor as membership_monitor
-from raftify.raft.peers import Membership, Peer
+from raftify.peers import Membership, Peer
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection import RunContext
 from raftify.testing.fault_injection.kv_store import Store

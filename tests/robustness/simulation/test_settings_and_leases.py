@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from raftify.raft.config import Config
+from raftify.config import Config
 from raftify.testing import CheckFailed
 from raftify.testing.fault_injection.context import RunConfig, draw_node_config, draw_run_config
 from raftify.testing.fault_injection.kv_store import KeyValueWorkload, Store

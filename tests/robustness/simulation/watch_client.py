@@ -8,11 +8,11 @@ from itertools import pairwise
 from random import Random
 from typing import Any
 
+from raftify.api.raft import Raft
 from raftify.errors import ConfigError, DeadlineExceeded, RaftifyError
-from raftify.raft.api.raft import Raft
-from raftify.raft.wire.report import Metrics, RunningState
 from raftify.testing.fault_injection.context import Actor, RunContext, error_name, sleep_until_end
 from raftify.testing.simulation.node import SimulatedNode
+from raftify.wire.report import Metrics, RunningState
 
 #: Seconds that a wait may end after its deadline. Code takes no virtual time, but the timer of the
 #: node may be rounded.

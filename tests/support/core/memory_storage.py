@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftify.core.log.entry_size import limit_size
+from raftify.core.entry_size import limit_size
 from raftify.core.types import (
     ConfState,
     Entry,

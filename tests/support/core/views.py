@@ -7,7 +7,7 @@ from typing import Any
 
 from raftify.core.raft_core import RaftCore
 from raftify.core.types import ConfState, Entry, HardState, Role, Snapshot, SnapshotMetadata
-from raftify.raft.peers import Membership
+from raftify.peers import Membership
 from tests.support.core.raw_nodes import config, initial_storage, new_raw_node
 
 

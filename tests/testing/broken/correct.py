@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Self
 
 from raftify.core.types import Snapshot
-from raftify.raft.peers import Membership
-from raftify.raft.storage import MemStorage, StoreIdentity, WriteBatch
-from raftify.raft.storage.log_state import LogState
-from raftify.raft.storage.memory import _View
+from raftify.peers import Membership
+from raftify.storage import MemStorage, StoreIdentity, WriteBatch
+from raftify.storage.log_state import LogState
+from raftify.storage.memory import _View
 
 
 @dataclass

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Self
 
 from raftify.core.types import HardState
-from raftify.raft.storage import WriteBatch
-from raftify.raft.storage.log_state import plan_write
+from raftify.storage import WriteBatch
+from raftify.storage.log_state import plan_write
 from tests.testing.broken.correct import ReopenableStorage, SavedStore
 
 

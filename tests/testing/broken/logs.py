@@ -7,10 +7,10 @@ from dataclasses import replace
 
 from raftify.core.types import Entry, HardState, RaftState
 from raftify.errors import Compacted, InvariantViolation, Unavailable
-from raftify.raft.peers import Membership
-from raftify.raft.storage import StoreIdentity, WriteBatch
-from raftify.raft.storage.log_state import bootstrap_state
-from raftify.raft.storage.memory import _View
+from raftify.peers import Membership
+from raftify.storage import StoreIdentity, WriteBatch
+from raftify.storage.log_state import bootstrap_state
+from raftify.storage.memory import _View
 from tests.testing.broken.correct import ReopenableStorage
 
 

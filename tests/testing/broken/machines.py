@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import BinaryIO, Self
 
 from raftify.errors import RejectEntry
-from raftify.raft.state_machine import AbstractStateMachine, BinaryWriter, StreamingStateMachine
+from raftify.state_machine import AbstractStateMachine, BinaryWriter, StreamingStateMachine
 from raftify.testing import StateMachineSuite
 
 

@@ -8,10 +8,10 @@ from typing import BinaryIO
 
 from raftify.core.types import HardState, Snapshot
 from raftify.errors import Compacted, SnapshotOutOfDate, SnapshotTemporarilyUnavailable
-from raftify.raft.storage import WriteBatch
-from raftify.raft.storage.log_state import decode_descriptor
-from raftify.raft.storage.memory import _View
-from raftify.raft.wire.records import SnapshotDescriptor, SnapshotSink
+from raftify.storage import WriteBatch
+from raftify.storage.log_state import decode_descriptor
+from raftify.storage.memory import _View
+from raftify.wire.records import SnapshotDescriptor, SnapshotSink
 from tests.testing.broken.correct import ReopenableStorage
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from raftify.raft.storage import StableStorage
+from raftify.storage import StableStorage
 from raftify.testing import CrashSafeStorageSuite, DurableStorageSuite
 from tests.testing.broken import lives, logs, snapshots
 from tests.testing.broken.correct import ReopenableStorage

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from raftify.core.membership.confchange_codec import encode_conf_change_v2
+from raftify.core.confchange_codec import encode_conf_change_v2
 from raftify.core.types import (
     ConfChangeSingle,
     ConfChangeTransition,

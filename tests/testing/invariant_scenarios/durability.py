@@ -6,7 +6,7 @@ import re
 from typing import Any
 
 from raftify.core.types import HardState, Message, MessageType
-from raftify.raft.peers import Membership
+from raftify.peers import Membership
 from raftify.testing.invariants.base import Invariant
 from raftify.testing.invariants.durability import (
     AckedEntriesAreKept,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from raftify.core.handlers.election import CAMPAIGN_TRANSFER
+from raftify.core.election import CAMPAIGN_TRANSFER
 from raftify.core.types import ConfState, HardState, Message, MessageType, Role
 from raftify.testing.invariants.base import Invariant
 from raftify.testing.invariants.elections import (

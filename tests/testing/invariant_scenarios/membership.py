@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from raftify.core.handlers.election import CAMPAIGN_TRANSFER
+from raftify.core.election import CAMPAIGN_TRANSFER
 from raftify.core.types import Message, MessageType
 from raftify.testing.invariants.base import Invariant
 from raftify.testing.invariants.membership import (

@@ -7,8 +7,8 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
+from raftify.config import Config
 from raftify.errors import RaftifyError
-from raftify.raft.config import Config
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, simulate
 from tests.support.arguments import count, natural

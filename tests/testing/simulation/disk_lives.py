@@ -11,11 +11,11 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
+from raftify.config import Config
 from raftify.errors import StorageCorrupted, StorageError, StorageFull
-from raftify.raft.config import Config
-from raftify.raft.storage import MemStorage, StableStorage
-from raftify.testing.simulation.disk.disk import SimulatedDisk
-from raftify.testing.simulation.disk.files import ProcessIsDead
+from raftify.storage import MemStorage, StableStorage
+from raftify.testing.simulation.disk import SimulatedDisk
+from raftify.testing.simulation.disk_files import ProcessIsDead
 from raftify.testing.suites.storage_data import IDENTITY, MEMBERS, describe, take_step
 from tests.support.arguments import seeds
 

@@ -6,8 +6,8 @@ import asyncio
 import sys
 from contextlib import suppress
 
+from raftify.config import Config
 from raftify.errors import RaftifyError
-from raftify.raft.config import Config
 from raftify.testing.simulation import (
     LinkConditions,
     SimulatedCluster,

@@ -8,11 +8,11 @@ from contextlib import suppress
 
 import pytest
 
+from raftify.config import Config
 from raftify.core.ready import Ready
 from raftify.core.ready_queue import ReadyQueue
 from raftify.core.types import Entry, Message, MessageType, Role
 from raftify.errors import OutcomeUnknown, RaftifyError, StateMachineError
-from raftify.raft.config import Config
 from raftify.testing.invariants import AllInvariants
 from raftify.testing.simulation import (
     InvariantFailure,

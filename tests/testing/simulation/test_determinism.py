@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftify.raft.state_machine import AbstractStateMachine
+from raftify.state_machine import AbstractStateMachine
 from raftify.testing.simulation import SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.trace import Applied, Event, Persisted, Sent
 from tests.testing.simulation.simulated_lives import run_seed

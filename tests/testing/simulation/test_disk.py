@@ -8,13 +8,13 @@ from random import Random
 
 import pytest
 
+from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageError, StorageFull, StorageLocked
-from raftify.raft.config import Config
-from raftify.raft.storage import StableStorage, WriteBatch
+from raftify.storage import StableStorage, WriteBatch
 from raftify.testing import DurableStorageSuite
-from raftify.testing.simulation.disk.disk import SimulatedDisk
-from raftify.testing.simulation.disk.files import ProcessIsDead
+from raftify.testing.simulation.disk import SimulatedDisk
+from raftify.testing.simulation.disk_files import ProcessIsDead
 from raftify.testing.suites.storage_data import (
     IDENTITY,
     MEMBERS,

@@ -10,13 +10,13 @@ from random import Random
 
 import pytest
 
+from raftify.config import Config
 from raftify.core.types import HardState
 from raftify.errors import StorageCorrupted, StorageError
-from raftify.raft.config import Config
-from raftify.raft.storage import StableStorage, WriteBatch
-from raftify.raft.storage.history.log_archive import ArchiveReader, LogArchive
-from raftify.raft.storage.records import format as schema
-from raftify.testing.simulation.disk.disk import SimulatedDisk
+from raftify.storage import StableStorage, WriteBatch
+from raftify.storage.history.log_archive import ArchiveReader, LogArchive
+from raftify.storage.records import format as schema
+from raftify.testing.simulation.disk import SimulatedDisk
 from raftify.testing.suites.storage_data import (
     IDENTITY,
     MEMBERS,
@@ -149,7 +149,7 @@ def test_a_stale_snapshot_record_is_detected() -> None:
 def test_a_log_with_a_vote_never_looks_empty() -> None:
     """If a disk lost two pages of a transaction, the log looked like a new one.
 
-    Found by `tests/raft/storage/page_images.py`, seed 2.
+    Found by `tests/storage/page_images.py`, seed 2.
     """
     disk = SimulatedDisk(Random(1))
     storage = disk.open()

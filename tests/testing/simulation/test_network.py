@@ -8,8 +8,8 @@ from collections.abc import Awaitable, Callable
 
 import pytest
 
+from raftify.config import Config
 from raftify.errors import NoLeader, OutcomeUnknown
-from raftify.raft.config import Config
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, Trace, simulate
 from raftify.testing.simulation.trace import Delivered, Dropped, Sent
 from tests.support.machines import Tally

@@ -12,8 +12,8 @@ import pytest
 
 from raftify.errors import NodeStopped, Overloaded, PeerUnreachable
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode, Trace, simulate
-from raftify.testing.simulation.network.network import Host, LinkConditions
-from raftify.testing.simulation.network.rpc import SimulatedRemote
+from raftify.testing.simulation.network import Host, LinkConditions
+from raftify.testing.simulation.rpc import SimulatedRemote
 from raftify.testing.simulation.trace import Sent
 from tests.support.machines import Tally
 from tests.support.simulation import simulated

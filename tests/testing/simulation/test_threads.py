@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from raftify.config import Config
 from raftify.errors import OutcomeUnknown
-from raftify.raft.config import Config
 from raftify.testing.simulation import SimulatedCluster, simulate
 from raftify.testing.simulation.instrumentation import Latency, SimulatedWorker
 from tests.support.machines import Tally

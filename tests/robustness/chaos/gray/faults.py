@@ -11,8 +11,8 @@ from functools import partial
 from typing import NamedTuple, Protocol
 
 from raftify import RaftServiceClient
-from raftify.raft.wire.problem import Problem
 from raftify.testing.simulation import LinkConditions
+from raftify.wire.problem import Problem
 
 OPERATOR = "operator"
 HEALTHY, CUT = LinkConditions(delay=0), LinkConditions(loss=1)

@@ -13,8 +13,8 @@ from statistics import median_low
 
 from raftify import RaftServiceClient
 from raftify.errors import RaftifyError
-from raftify.raft.wire.problem import Problem
-from raftify.raft.wire.report import NodeReport
+from raftify.wire.problem import Problem
+from raftify.wire.report import NodeReport
 from tests.robustness.chaos.gray.faults import Fault, Testbed
 
 #: Seconds before the fault, and of a measurement.

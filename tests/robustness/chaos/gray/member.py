@@ -14,7 +14,7 @@ from typing import Any
 
 from examples.support.children import serve_commands
 from raftify import AbstractStateMachine, Raft, new_event_loop
-from raftify.raft.storage.interface import WriteBatch
+from raftify.storage.interface import WriteBatch
 
 
 class Numbers(AbstractStateMachine):

@@ -12,8 +12,8 @@ from pathlib import Path
 
 from examples.support.children import Child, Children
 from raftify import RaftServiceClient, create_client
-from raftify.raft.wire.problem import Problem
 from raftify.testing.simulation import LinkConditions
+from raftify.wire.problem import Problem
 from tests.robustness.chaos.gray.faults import OPERATOR
 from tests.robustness.chaos.gray.packets import PacketNetwork
 from tests.support.cli_process import CliProcess

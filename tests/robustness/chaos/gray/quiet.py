@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from raftify import RaftServiceClient
 from raftify.errors import RaftifyError
-from raftify.raft.wire.report import NodeReport
+from raftify.wire.report import NodeReport
 from tests.robustness.chaos.gray.faults import Testbed
 
 

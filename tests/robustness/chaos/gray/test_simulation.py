@@ -9,10 +9,10 @@ from unittest.mock import patch
 import pytest
 
 from raftify.monitoring.poller import ClusterPoller
-from raftify.raft.wire.problem import Problem
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
-from raftify.testing.simulation.network.network import Host
-from raftify.testing.simulation.network.rpc import SimulatedRemote
+from raftify.testing.simulation.network import Host
+from raftify.testing.simulation.rpc import SimulatedRemote
+from raftify.wire.problem import Problem
 from tests.robustness.chaos.gray.faults import CUT, FAULTS, OPERATOR, Fault
 from tests.robustness.chaos.gray.measure import measure
 from tests.robustness.chaos.gray.member import Numbers

@@ -5,7 +5,7 @@ from __future__ import annotations
 from copy import copy
 from dataclasses import replace
 
-from raftify.core.log.entry_size import limit_size
+from raftify.core.entry_size import limit_size
 from raftify.core.ready import Ready
 from raftify.core.types import Entry, HardState, RaftState, Snapshot
 from raftify.errors import (
@@ -14,7 +14,7 @@ from raftify.errors import (
     SnapshotTemporarilyUnavailable,
     Unavailable,
 )
-from raftify.raft.peers import Membership
+from raftify.peers import Membership
 
 
 class StoredLog:

@@ -32,7 +32,7 @@ from raftify.core.types import (
     SnapshotMetadata,
 )
 from raftify.errors import ConfChangeRejected, MalformedMessage, Rejected
-from raftify.raft.node.loop.conf_applier import decode_change
+from raftify.node.loop.conf_applier import decode_change
 from raftify.testing.errors import CheckFailed
 from raftify.testing.fault_injection.context import (
     draw_node_config,

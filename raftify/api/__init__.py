@@ -1,0 +1,15 @@
+"""Class `Raft`, the node behind it, and the handlers of that node's calls.
+
+raft.py              `Raft`
+arguments.py         checks the arguments of a start, and creates the settings and the transport
+creation.py          opens the storage, and creates the node
+node.py              `RaftNode`, which creates, runs and stops all parts of a node
+join_leave.py        `join_cluster` and `leave`
+leader_tasks.py      `on_leader_change`
+wait.py              `wait` and `watch`
+monitor.py           the health and the report, for other threads
+
+client_handlers.py   the requests that this node processes itself (`NodeApi`)
+peer_handlers.py     the handshakes, messages and reports of the transport (`PeerApi`)
+authentication.py    the proofs that a caller is a member
+"""

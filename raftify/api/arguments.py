@@ -1,0 +1,186 @@
+"""Checks for the arguments of `Raft`, mostly of `bootstrap` and `open`. They raise ConfigError.
+
+Some functions also create the object that the arguments describe: the `Config` of the node, its
+gRPC transport, or its `ClusterSettings`. No function here opens a port or the storage.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from dataclasses import replace
+from inspect import iscoroutinefunction
+from random import Random
+
+from raftify.cluster.discovery import ClusterSettings
+from raftify.config import Config
+from raftify.config.protection import check_protected, with_environment
+from raftify.config.secret import SecretTls
+from raftify.errors import ConfigError
+from raftify.errors.arguments import check_bool, check_int, short_repr
+from raftify.peers import Address, check_machine_name, reachable_address, split_addresses
+from raftify.state_machine import (
+    AbstractLogEntry,
+    AbstractStateMachine,
+    PersistentStateMachine,
+    StreamingStateMachine,
+    service_attributes,
+)
+from raftify.storage.interface import StableStorage
+from raftify.transport.grpc_transport import GrpcTransport
+from raftify.transport.interface import Transport
+from raftify.transport.protocol.handshake import MAX_VERSION_BYTES
+
+
+def check_bootstrap(
+    raft_addr: str,
+    log_storage: object,
+    fsm: object,
+    logger: object,
+    transport: object,
+    random: object,
+) -> Address:
+    """Check the arguments of `Raft.bootstrap`; return the parsed address."""
+    if not isinstance(logger, logging.Logger | logging.LoggerAdapter):
+        raise ConfigError(f"logger must be a logging.Logger, not {type(logger).__name__}")
+    if transport is not None and not isinstance(transport, Transport):
+        raise ConfigError(f"transport must be a Transport, not {type(transport).__name__}")
+    if random is not None and not isinstance(random, Random):
+        raise ConfigError(f"random must be a random.Random, not {type(random).__name__}")
+    if not isinstance(log_storage, StableStorage):
+        raise ConfigError(
+            f"log_storage must be a StableStorage, not {type(log_storage).__name__}: "
+            "use LmdbStorage.create"
+        )
+    return check_machine("raft_addr", raft_addr, "fsm", fsm)
+
+
+def check_machine(address_name: str, address: str, machine_name: str, machine: object) -> Address:
+    """Check the arguments that `bootstrap` and `open` have in common; return the parsed address."""
+    parsed = reachable_address(address_name, address)
+    if not isinstance(machine, AbstractStateMachine):
+        raise ConfigError(
+            f"{machine_name} must be an instance of an AbstractStateMachine, not {machine!r:.60}"
+        )
+    _check_methods(machine)
+    version: object = service_attributes(machine).program_version
+    if not isinstance(version, bytes) or len(version) > MAX_VERSION_BYTES:
+        raise ConfigError(
+            f"program_version must be at most {MAX_VERSION_BYTES} bytes, because each connection "
+            f"carries it, not {short_repr(version)}"
+        )
+    return parsed
+
+
+def _check_methods(machine: AbstractStateMachine) -> None:
+    """Refuse now what would fail only at the first snapshot, restart or proposal."""
+    names = ["applied_index"]
+    if isinstance(machine, StreamingStateMachine):
+        names += ["write_snapshot", "read_snapshot"]
+    if isinstance(machine, PersistentStateMachine):
+        names += ["apply", "read_checkpoint", "resume", "reset", "close"]
+    methods = {f"{type(machine).__name__}.{name}": getattr(machine, name) for name in names}
+    kind: object = machine.entry_type
+    if kind is not None:
+        if not (isinstance(kind, type) and issubclass(kind, AbstractLogEntry)):
+            raise ConfigError(
+                f"entry_type must be one subclass of AbstractLogEntry, not {short_repr(kind)}: "
+                "for several classes, use their common base class"
+            )
+        methods[f"{kind.__name__}.decode"] = kind.decode
+    for name, method in methods.items():
+        if iscoroutinefunction(method):
+            raise ConfigError(f"{name} must be a plain `def`, because the node does not await it")
+
+
+def node_config(config: Config, addresses: Iterable[str | None]) -> Config:
+    """Return `config` with the settings from the environment, for a node that uses gRPC.
+
+    With a secret, the node creates its own certificate. That certificate must name each host at
+    which clients can call the node: those of `addresses`, and loopback.
+    """
+    config = with_environment(config)
+    if not isinstance(config.tls, SecretTls):
+        return config
+    hosts = [Address.parse(address).host for address in addresses if address is not None]
+    hosts += ["localhost", "127.0.0.1", "::1"]
+    return replace(config, tls=replace(config.tls, hosts=tuple(dict.fromkeys(hosts))))
+
+
+def create_transport(
+    address: Address,
+    listen_address: str | None,
+    peer_address: str | None,
+    config: Config,
+    logger: logging.Logger,
+) -> GrpcTransport:
+    """Check the addresses of this node; return a transport that will listen on them."""
+    listen = address if listen_address is None else Address.parse(listen_address)
+    peer = None if peer_address is None else reachable_address("peer_address", peer_address)
+    # `address` needs protection even if the node listens on loopback: a proxy then forwards the
+    # calls of other machines.
+    if warning := check_protected(config, filter(None, (listen, address, peer))):
+        logger.warning("%s", warning)
+    if peer is None:
+        return GrpcTransport(listen, config, logger)
+    for_peers = peer if listen_address is None else f"{listen.host}:{peer.port}"
+    if peer == address or for_peers == listen:
+        raise ConfigError(f"peer_address {peer} is the port for clients: choose another port")
+    return GrpcTransport(listen, config, logger, peer_listen_address=for_peers)
+
+
+def cluster_settings(
+    address: str,
+    cluster: str | Iterable[str],
+    initial_size: int | None,
+    name: str | None,
+    *,
+    create: bool,
+) -> ClusterSettings:
+    """Check the arguments of `Raft.open` that describe the cluster, and return them together.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+    check_bool("create", create)
+    if name is not None:
+        check_machine_name(name)
+    if initial_size is not None:
+        check_int("initial_size", initial_size, minimum=1)
+    # A node has no default from RAFTIFY_ADDRESS. An operator sets that variable to work with some
+    # cluster, and a node that is started in the same shell would join it.
+    wanted = split_addresses("cluster", cluster)
+    addresses = tuple(dict.fromkeys(reachable_address("cluster", each) for each in wanted))
+    # A string with one address may be a DNS name with a record for each node. Its response can be
+    # incomplete, so only `initial_size` can show that all nodes of a new cluster have answered.
+    is_dns_name = isinstance(cluster, str) and len(addresses) == 1 and addresses[0] != address
+    return ClusterSettings(
+        addresses=addresses,
+        initial_size=initial_size,
+        name=name or "",
+        can_create=create and not (is_dns_name and initial_size is None),
+    )
+
+
+def machine_name(name: str, config: Config) -> str:
+    """Return the name of this machine: the one in its certificate, or else `name`.
+
+    Raises:
+        ConfigError: the two names differ.
+    """
+    certified = config.tls.machine_name() if config.tls is not None else ""
+    if name and certified and name != certified:
+        raise ConfigError(
+            f"name is {name!r}, but the certificate belongs to the machine {certified!r}: use the "
+            "certificate of this machine, or omit `name`"
+        )
+    return certified or name
+
+
+def check_term(term: object) -> int:
+    """Return `term` if a leader can have it: an integer of 64 bits that is at least 1."""
+    if isinstance(term, bool) or not isinstance(term, int) or not 1 <= term < 1 << 64:
+        raise ConfigError(
+            f"term must be the term in which this node leads, at least 1, not {short_repr(term)}"
+        )
+    return term

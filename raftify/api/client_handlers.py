@@ -1,0 +1,277 @@
+"""ClientHandlers: the requests that this node processes itself, for local callers and for RPCs.
+
+This class is the local implementation of `NodeApi`; `RemoteNode` is the one that calls another
+node. The requests are proposals, queries, calls of the program's `Service`, changes of the
+membership and of the leader, discovery, snapshots, backups, log compaction, and reports.
+
+The class has little logic, and passes most calls to the part of the node that implements them. It
+does not check the permissions of callers. It forwards no request: `LeaderClient` does that. So a
+request for the leader fails with NotLeader on another node. Each change of the core is queued for
+the task of `ReadyLoop`. A snapshot that `make_snapshot` has requested continues after the caller's
+timeout.
+
+There are three kinds of queries, each with a separate `ReadBatcher`:
+
+- By default, only the leader answers, after a quorum has confirmed it.
+- With `local`, any member answers, after it has applied the leader's commit index (a read index).
+- With `stale`, any node that has data answers from its current state.
+
+When this node no longer leads, the next tick fails the waiting default queries with NotLeader, so
+that their callers repeat them at the next leader. A query that has started continues. Queries with
+the same data as the one that the state machine is running stay, too, because they could block the
+next leader.
+
+While this node's state is wrong or damaged, each tick fails the waiting `local` and `stale` queries
+with PeerUnreachable, because the repair can take long and other members can answer. The same holds
+for `stale` queries on a node without data. The queries of the node's own program use other
+batchers, and wait.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from raftify.api.service_host import ServiceHost
+from raftify.cluster.changes import MembershipChanger
+from raftify.cluster.discovery import Discovery
+from raftify.cluster.first_membership import initialize
+from raftify.concurrency.tasks import Deadline
+from raftify.core.types import Message, Snapshot
+from raftify.errors import (
+    PeerRejected,
+    PeerUnreachable,
+    SnapshotTemporarilyUnavailable,
+)
+from raftify.errors.timeouts import timed_out
+from raftify.node.apply.hash_check import HashCheck
+from raftify.node.apply.position_check import PositionCheck
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.backups import BackupSource
+from raftify.node.context import NodeContext
+from raftify.node.leader_transfer import LeaderTransfer
+from raftify.node.loop.proposals import RequestQueue
+from raftify.node.loop.ready_loop import ReadyLoop
+from raftify.node.reads import ReadBatcher
+from raftify.node.snapshot_turns import SnapshotTurns
+from raftify.node.snapshots import SnapshotManager
+from raftify.peers import ClusterView, DiscoveryAnswer, Membership, Peers
+from raftify.wire.report import NodeReport
+
+
+class ClientHandlers:
+    """Implements `NodeApi`, which describes the methods. It has no relation to `Service`."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        *,
+        ready_loop: ReadyLoop,
+        requests: RequestQueue,
+        leader_reads: ReadBatcher,
+        local_reads: ReadBatcher,
+        stale_reads: ReadBatcher,
+        runner: StateMachineRunner,
+        service: ServiceHost,
+        membership: MembershipChanger,
+        transfer: LeaderTransfer,
+        snapshots: SnapshotManager,
+        turns: SnapshotTurns,
+        backups: BackupSource,
+        hash_check: HashCheck,
+        positions: PositionCheck,
+        discovery: Discovery,
+        report: Callable[[], NodeReport],
+    ) -> None:
+        self._state = context.state
+        self._raw = context.raw
+        self._queue = context.queue
+        self._executor = context.loop_executor
+        self._latencies = context.latencies
+        self._ready_loop = ready_loop
+        self._requests = requests
+        self._runner = runner
+        self._snapshots = snapshots
+        self._turns = turns
+        self._hash_check = hash_check
+        self._positions = positions
+        self._discovery = discovery
+        self._report = report
+        self._leader_reads = leader_reads
+        self._local_reads = local_reads
+        self._stale_reads = stale_reads
+        # Other parts implement these calls completely.
+        self.request = service.request
+        self.read_stream = service.read_stream
+        self.change_config = membership.change_config
+        self.leave_joint = membership.leave_joint
+        self.raise_feature_level = membership.raise_feature_level
+        self.block_machines = membership.block_machines
+        self.wait_for_member = membership.wait_for_member
+        self.request_id = membership.request_id
+        self.set_peers = membership.set_peers
+        self.transfer_leader = transfer.transfer
+        self.backup = backups.read
+
+    # -- proposals and reads ----------------------------------------------------------------
+
+    @property
+    def applied_index(self) -> int:
+        return self._state.applied
+
+    def propose(self, data: bytes, *, timeout: float, term: int = 0) -> asyncio.Future[bytes]:
+        """See `NodeApi.propose`. If `term` is not 0, only the leader of that term appends it."""
+        loop = self._state.loop or asyncio.get_running_loop()
+        return self._queue.put_proposal(data, loop, loop.time() + timeout, term)
+
+    async def read_index(self, *, timeout: float) -> int:
+        self._state.check_loop()
+        loop = asyncio.get_running_loop()
+        future: asyncio.Future[int] = loop.create_future()
+        deadline = loop.time() + timeout
+        self._requests.read(future, deadline)
+        index = await future
+        if not self._positions.is_confirmed:
+            await self._positions.wait_until_confirmed(timeout=max(deadline - loop.time(), 0))
+        return index
+
+    def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> Awaitable[bytes]:
+        reads = self._stale_reads if stale else self._local_reads if local else self._leader_reads
+        return reads.start(data, timeout)
+
+    def on_tick(self) -> None:
+        """Release the ended reads, and fail the waiting queries that another member should answer.
+
+        The state machine of a former leader may be stuck, so the callers should ask the next
+        leader. The running query and the queries with equal data stay: they may be the cause, and
+        would block the next leader, too.
+        """
+        for reads in (self._leader_reads, self._local_reads, self._stale_reads):
+            reads.on_tick()
+        if not self._state.is_leader:
+            self._leader_reads.fail_waiting(self._executor.not_leader)
+        if self._runner.condition.is_wrong or self._runner.condition.damage:
+            self._local_reads.fail_waiting(self._wrong_state)
+            self._stale_reads.fail_waiting(self._wrong_state)
+        elif not self._stale_reads.has_data():
+            self._stale_reads.fail_waiting(self._no_data)
+
+    def _no_data(self) -> PeerUnreachable:
+        return PeerUnreachable(f"{self._state.label} has no data yet: ask another member")
+
+    def _wrong_state(self) -> PeerUnreachable:
+        """Return the error after which a client with `Config.spread_reads` leaves this member."""
+        return PeerUnreachable(
+            f"{self._state.label} answers no query until its state is repaired: ask another member"
+        )
+
+    # -- the first membership, and discovery ------------------------------------------------
+
+    async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
+        async def bootstrap(first: Snapshot, timeout: float) -> None:
+            def start_log(future: asyncio.Future[None], _deadline: float) -> None:
+                self._ready_loop.bootstrap(first)
+                future.set_result(None)
+
+            await self._executor.submit(start_log, timeout, leader_only=False)
+
+        return await initialize(self._state, peers, bootstrap, timeout=timeout)
+
+    async def get_peers(self, *, timeout: float) -> ClusterView:
+        state = self._state
+        return ClusterView(
+            node_id=state.node_id,
+            cluster_id=state.identity.cluster_id,
+            leader_id=state.leader_id,
+            leader_address=state.leader_address,
+            membership=state.membership,
+            problems=tuple(problem.text for problem in state.problems),
+            term=state.term,
+            program_names=self._runner.attributes.program_names,
+            lacks_isolation=bool(self._runner.attributes.lacks_isolation),
+        )
+
+    async def discover(
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
+    ) -> DiscoveryAnswer:
+        return self._discovery.answer(caller_address, cluster_uid, store_id)
+
+    # -- snapshots and the log --------------------------------------------------------------
+
+    async def make_snapshot(self, *, timeout: float) -> int:
+        state = self._state
+        deadline = Deadline(timeout)
+        await state.check_started()
+        # The snapshot gets the current membership, so the state must include that entry.
+        await state.wait_until(
+            lambda: state.applied >= state.membership.index,
+            timeout=timeout,
+            what="applying the latest membership",
+        )
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                snapshot = await self._snapshots.request()
+        except TimeoutError:
+            raise timed_out("the snapshot was not finished", timeout, "; it continues") from None
+        if snapshot is None:
+            raise SnapshotTemporarilyUnavailable(
+                "a membership change is being applied, or a snapshot is being received: try again"
+            )
+        return snapshot.metadata.index
+
+    async def snapshot_turn(
+        self, node_id: int, *, timeout: float, pause: float | None = None
+    ) -> bool:
+        if not self._state.is_leader:
+            raise self._executor.not_leader()
+        return self._turns.answer(node_id, pause)
+
+    async def purge_log(self, index: int, *, timeout: float) -> int:
+        self._state.check_loop()
+        await self._state.check_started()
+        try:
+            async with asyncio.timeout(timeout):
+                compacted_index = await self._snapshots.purge(index)
+        except TimeoutError:
+            raise timed_out("the log compaction was not finished", timeout) from None
+        self._state.notify()
+        return compacted_index
+
+    # -- the core ---------------------------------------------------------------------------
+
+    async def send_message(self, message: Message, *, timeout: float) -> None:
+        """See `NodeApi.send_message`. The transport has checked the sender."""
+        node_id = self._state.node_id
+        if message.to != node_id:
+            raise PeerRejected(f"this is node {node_id}, but the message is for node {message.to}")
+        await self._queue.put_message(message, timeout=timeout)
+
+    async def ping(self, *, timeout: float) -> None:
+        await self._executor.call(self._raw.ping, timeout, leader_only=True)
+
+    async def step_down(self, *, timeout: float) -> None:
+        await self._executor.call(self._raw.step_down, timeout)
+
+    async def campaign(self, *, timeout: float) -> None:
+        await self._executor.call(self._raw.campaign, timeout)
+
+    # -- inspection -------------------------------------------------------------------------
+
+    async def inspect(self, *, timeout: float) -> NodeReport:
+        self._latencies.on_debug_call()
+        return self._report()
+
+    async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
+        if is_position:
+            return await self._positions.leader_position(index, timeout=timeout)
+        return await self._hash_check.digest_at(index, timeout=timeout)
+
+    async def read_state(self, *, timeout: float) -> bytes:
+        await self._state.check_started()
+        try:
+            async with asyncio.timeout(timeout):
+                return await self._runner.encode()
+        except TimeoutError:
+            raise timed_out("the state machine was not encoded", timeout) from None

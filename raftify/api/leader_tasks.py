@@ -1,0 +1,144 @@
+"""LeaderTask: runs a user's callbacks while this node leads; see `Raft.on_leader_change`.
+
+A node that has just won an election has not yet applied all entries of earlier terms, and it may be
+deposed already. Work that starts at that moment would see an old state. So a task waits until the
+node leads, then requests a read index, and waits until that index is applied.
+
+Example: node 2 wins term 5. After the read index is applied, `start(5)` runs in a separate task. It
+raises an exception, which is logged, and it is called again after 0.1 s. The delay doubles up to
+30 s. When node 2 loses the leadership, the task of `start` is cancelled. After that task has ended,
+`stop(5)` is called. `close` and the stop of the node end a leadership in the same way.
+
+Invariants:
+
+- The calls of `start` and `stop` never overlap.
+- `start` is not called again in a term in which it has returned.
+- `stop` is called once for each term in which `start` was called. A cancellation does not
+  interrupt it.
+- An exception of a callback does not stop the node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Final
+
+from raftify.api.node import RaftNode
+from raftify.concurrency.tasks import run_shielded
+from raftify.errors import NodeStopped, RaftifyError
+
+#: Seconds before `start` is called again after an exception. The delay doubles with each failure.
+_MIN_DELAY: Final = 0.1
+_MAX_DELAY: Final = 30.0
+#: Called with the term in which this node leads. A coroutine function runs as a task.
+LeaderCallback = Callable[[int], Awaitable[object] | None]
+
+
+class LeaderTask:
+    """Calls `start` when this node becomes leader, and `stop` when it loses leadership."""
+
+    def __init__(
+        self,
+        node: RaftNode,
+        start: LeaderCallback,
+        stop: LeaderCallback | None,
+    ) -> None:
+        self._node = node
+        self._start = start
+        self._stop = stop
+        #: The last term for which `start` was called.
+        self._started_term = 0
+        self._task = asyncio.get_running_loop().create_task(
+            self._follow(), name=f"raftify-{node.state.node_id}-leader-task"
+        )
+        node.context.background.add(self._task, "call the leader callbacks")
+
+    async def close(self) -> None:
+        """Make no further calls. If this node leads, cancel `start` and call `stop` first."""
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    async def _follow(self) -> None:
+        """Run the callbacks for each confirmed leadership, until the node stops."""
+        state = self._node.state
+        with suppress(NodeStopped):
+            while True:
+                await state.wait_forever_until(lambda: state.is_leader)
+                term = state.term
+                if await self._is_confirmed(term):
+                    await self._lead(term)
+                else:
+                    await asyncio.sleep(self._node.config.tick_interval)
+
+    async def _is_confirmed(self, term: int) -> bool:
+        """Return True if a quorum confirms that this node leads in `term`.
+
+        The state machine has then applied all entries that were committed in earlier terms.
+        """
+        node = self._node
+        timeout = self._node.config.proposal_timeout
+        try:
+            index = await node.api.read_index(timeout=timeout)
+            await node.state.wait_for_applied(index, timeout=timeout)
+        except NodeStopped:
+            raise
+        except RaftifyError:
+            return False
+        return self._leads(term)
+
+    def _leads(self, term: int) -> bool:
+        return self._node.state.is_leader and self._node.state.term == term
+
+    async def _lead(self, term: int) -> None:
+        """Run `start` until the leadership of `term` ends, and then run `stop`."""
+        start = asyncio.create_task(self._run_start(term), name=f"raftify-leader-of-term-{term}")
+        try:
+            await self._node.state.wait_forever_until(lambda: not self._leads(term))
+        finally:
+            # `close` or the shutdown of the node may cancel this task while `stop` is running.
+            await run_shielded(self._run_stop(start, term))
+
+    async def _run_start(self, term: int) -> None:
+        """Call `start` until it returns. After an exception, call it again with a growing delay."""
+        loop = asyncio.get_running_loop()
+        task = asyncio.current_task()
+        delay = _MIN_DELAY
+        assert task is not None
+        # Leadership may be lost between the creation and the start of this task.
+        while self._leads(term):
+            self._started_term = term
+            started = loop.time()
+            # The callback may replace the CancelledError by another exception.
+            if await self._call(self._start, term) or task.cancelling():
+                return
+            if loop.time() - started > _MAX_DELAY:
+                delay = _MIN_DELAY  # `start` has worked for a long time, so this failure is new
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, _MAX_DELAY)
+
+    async def _run_stop(self, start: asyncio.Task[None], term: int) -> None:
+        """Cancel the task `start` and wait for its end. Call `stop` if the callback had begun."""
+        start.cancel()
+        await asyncio.wait([start])
+        if self._stop is not None and self._started_term == term:
+            await self._call(self._stop, term)
+
+    async def _call(self, callback: LeaderCallback, term: int) -> bool:
+        """Return True if `callback` returned, False if it raised an exception, which is logged."""
+        task = asyncio.current_task()
+        assert task is not None
+        try:
+            result = callback(term)
+            if inspect.isawaitable(result):
+                await result
+        except (Exception, asyncio.CancelledError) as error:
+            # The callback may have awaited a task that was cancelled by other code.
+            if isinstance(error, asyncio.CancelledError) and task.cancelling():
+                raise
+            # An error in the user's code does not stop the node.
+            self._node.logger.exception("on_leader_change callback failed in term %d", term)
+            return False
+        return True

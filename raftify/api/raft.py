@@ -1,0 +1,1182 @@
+"""Class `Raft`: the framework's API for the program that runs a node.
+
+The class has no state of the algorithm. Its methods check their arguments, choose the default
+timeout, and call a part of `RaftNode`. A call that only the leader can process goes through
+`LeaderClient`, which finds the leader and repeats the call after a retryable error.
+
+There are two ways to create a node. `bootstrap` takes an id and a storage, as in raftify for Rust.
+`open` takes a directory and the addresses of the cluster, and the node finds its id itself.
+
+The calls that change the membership are in `MembershipChanges`, which the client also has. The
+calls for a `Service` are in `ServiceCalls`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Mapping,
+    MappingView,
+    Sequence,
+)
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from random import Random
+from typing import Final, Generic, Literal, Self, TypeVar, cast, overload
+
+from raftify.api import join_leave
+from raftify.api.arguments import (
+    check_bootstrap,
+    check_machine,
+    check_term,
+    cluster_settings,
+    create_transport,
+    machine_name,
+    node_config,
+)
+from raftify.api.creation import create_node, open_storage, owned
+from raftify.api.leader_tasks import LeaderCallback, LeaderTask
+from raftify.api.monitor import NodeMonitor
+from raftify.api.node import RaftNode
+from raftify.api.service_calls import ServiceCalls
+from raftify.api.wait import Wait, Watch
+from raftify.callers import response_bytes
+from raftify.client import create_client
+from raftify.client.membership import MembershipChanges, first_members
+from raftify.client.payloads import message as checked_message
+from raftify.client.payloads import only_results, payload, payloads
+from raftify.client.session import Session
+from raftify.cluster.open_store import (
+    bootstrap_settings,
+)
+from raftify.concurrency.lifespan import in_several_workers, run_in_background
+from raftify.concurrency.tasks import Deadline, InterruptedBlock, run_shielded
+from raftify.config import Config
+from raftify.config.config import initial_peers_of
+from raftify.config.protection import Secrets, with_arguments
+from raftify.core.types import INVALID_ID, Message
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    NodeRemoved,
+    NodeStopped,
+    NoLeader,
+    Overloaded,
+    QuotaExceeded,
+    RaftifyError,
+    StorageLocked,
+    is_retryable,
+)
+from raftify.errors.arguments import check_bool, check_int, seconds, user_path
+from raftify.errors.text import line_logger
+from raftify.errors.timeouts import without_timeout
+from raftify.health.report import EntryDecoder, with_decoded
+from raftify.node.state import RuntimeConfig
+from raftify.peers import (
+    ClusterJoinTicket,
+    Membership,
+    Peer,
+    Peers,
+    TicketPeers,
+    check_node_id,
+    reachable_address,
+    split_addresses,
+)
+from raftify.sessions import OPEN_ENTRY, with_owner
+from raftify.state_machine import AbstractLogEntry, Machine, Machine_co
+from raftify.storage.interface import StableStorage
+from raftify.transport.interface import NodeApi, Transport
+from raftify.transport.protocol.handshake import validate_unary_message
+from raftify.wire.raft_service_pb2 import ProposeArgs
+from raftify.wire.report import Metrics, NodeReport, RunningState
+
+T = TypeVar("T")
+
+#: The number of sessions that the program registers at the same time. The cluster forgets a new
+#: session after about 16,000 further registrations, which must not happen before its first request.
+_MAX_REGISTRATIONS: Final = 1024
+#: Seconds between two warnings about failures of `propose_nowait`. An outage fails each proposal.
+_WARNING_SECONDS: Final = 10.0
+
+
+class Raft(MembershipChanges, Generic[Machine_co]):
+    """A node of a Raft cluster.
+
+    Create it with `bootstrap` or `open`, and run it with `run` in a task or with `async with`. If
+    the node fails, the `async with` block is cancelled, and raises the error of the node. Use the
+    object on the event loop that runs it, because its queues and futures are not thread-safe.
+    `Raft[MyMachine]` is a node whose `state_machine()` is a `MyMachine`.
+
+    Every call that waits has a deadline: its `timeout` in seconds, or a default from `Config`.
+    Cancelling a call ends the waiting. A request that was already sent may still take effect.
+    """
+
+    def __init__(
+        self, create: Callable[[], RaftNode[Machine_co]], monitor: NodeMonitor, *, rejoin: bool
+    ) -> None:
+        self._create = create
+        self._rejoin = rejoin
+        #: `MembershipChanges` reads it.
+        self._tls = monitor.config.tls
+        self._monitor = monitor
+        #: The task of `run`, if `async with` has started the node.
+        self._task: asyncio.Task[None] | None = None
+        #: Cancels the `async with` block if `_task` fails.
+        self._block: InterruptedBlock | None = None
+        self._registrations = asyncio.Semaphore(_MAX_REGISTRATIONS)
+        #: The time of the event loop from which a failure of `propose_nowait` is logged again.
+        self._next_warning = 0.0
+
+    @classmethod
+    def _of(cls, node: RaftNode[Machine_co]) -> Self:
+        """Return the API of an existing node."""
+        monitor = NodeMonitor(str(node.state.address), node.config, node)
+        return cls(lambda: node, monitor, rejoin=False)
+
+    @cached_property
+    def _node(self) -> RaftNode[Machine_co]:
+        """The node. After `open`, the first use creates it.
+
+        A web server can import a module twice, or fork after the import. So a `Raft` in a global
+        variable must not lock its directory yet.
+        """
+        try:
+            node = self._create()
+        except RaftifyError:
+            self._monitor.has_failed_to_start = True
+            raise
+        self._monitor.follow(NodeMonitor(self._monitor.address, node.config, node))
+        return node
+
+    # -- start and stop ---------------------------------------------------------------------
+
+    @classmethod
+    def bootstrap(
+        cls,
+        node_id: int,
+        raft_addr: str,
+        log_storage: StableStorage,
+        fsm: Machine,
+        config: Config | None = None,
+        logger: logging.Logger | None = None,
+        *,
+        listen_address: str | None = None,
+        peer_address: str | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
+        transport: Transport | None = None,
+        random: Random | None = None,
+    ) -> Raft[Machine]:
+        """Create a node that is ready to run.
+
+        If the storage has a log, the node resumes with it, so a program can make the same call at
+        every start. On an empty storage, the node creates a cluster with one member, or with the
+        members in `config.initial_peers`. With a `ReservedId` it waits for `join_cluster`,
+        `initialize`, or for a member that adds it.
+
+        Args:
+            node_id: unique in the cluster, at least 1. An id is never used again, because the
+                members recognize a removed node by its id.
+            raft_addr: `host:port` to which the other nodes connect. If the host name cannot be
+                resolved yet, the start waits for it and logs a warning.
+            log_storage: belongs to the node from now on. It is closed when the node stops, and if
+                this call raises an exception.
+            fsm: the state machine in its initial state; see `open`.
+            config: the defaults suit machines in one data centre.
+            logger: receives messages for operators.
+            listen_address: `host:port` to listen on if it differs from `raft_addr`, for example
+                "0.0.0.0:7171" behind NAT or in a container with a published port.
+            peer_address: a separate port for the members; see `open`.
+            secret, insecure: see `open`.
+            transport: gRPC by default. Another one must protect its connections itself.
+            random: source of the random election timeouts. Use a seeded one to repeat a run.
+
+        Raises:
+            ConfigError: an argument or a setting is invalid.
+            StorageIdentityMismatch: the storage belongs to another node or cluster.
+            StorageError: the log directory was copied or restored from a backup.
+            StorageLocked: another node uses this storage object.
+        """
+        config = with_arguments(config, secret, insecure=insecure)
+        logger = logging.getLogger("raftify") if logger is None else logger
+        address = check_bootstrap(raft_addr, log_storage, fsm, logger, transport, random)
+        logger = line_logger(logger)
+        if transport is None:
+            config = node_config(config, [address, listen_address])
+            transport = create_transport(address, listen_address, peer_address, config, logger)
+        elif (listen_address, peer_address, secret) != (None, None, None):
+            raise ConfigError(
+                "secret, peer_address or listen_address has no effect with transport: give only one"
+            )
+        settings = bootstrap_settings(node_id, config)
+        settings = replace(settings, name=machine_name("", config), peer_address=peer_address or "")
+        with owned(log_storage):
+            check_node_id(node_id)
+            node = create_node(
+                node_id,
+                address,
+                log_storage,
+                fsm,
+                config=config,
+                settings=settings,
+                transport=transport,
+                logger=logger,
+                random=random,
+            )
+        return cast("type[Raft[Machine]]", cls)._of(node)
+
+    @staticmethod
+    def open(
+        state_machine: Machine,
+        /,
+        *,
+        address: str,
+        cluster: str | Iterable[str],
+        data_dir: str | os.PathLike[str],
+        backend: Literal["lmdb", "rocksdb"] = "lmdb",
+        initial_size: int | None = None,
+        name: str | None = None,
+        create: bool = True,
+        rejoin: bool = False,
+        listen_address: str | None = None,
+        peer_address: str | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
+        config: Config | None = None,
+    ) -> Raft[Machine]:
+        """Return a node for every situation. All nodes make the same call at every start.
+
+            async with Raft.open(HashStore(), address=ME, cluster=CLUSTER, data_dir="data") as raft:
+                await raft.ready(timeout=60)
+
+        Run it once, with `async with`, `run` or `lifespan`. It opens `data_dir` only at its first
+        use, so it can be a global variable of a web application.
+
+        A node with data resumes. A new node joins the cluster, or creates one with the other new
+        nodes when all addresses in `cluster` have answered that they are new. It replaces the
+        earlier node of this machine if the disk was lost. Until then it waits, and logs the reason.
+        The block is entered immediately; use `ready` to wait. At its end the node stops, as with
+        `quit`. If the node fails, the block is cancelled, and the error of the node is raised.
+
+        Args:
+            state_machine: in its initial state. Nodes create a cluster only if these states are
+                equal. A node that joins or resumes replaces it by the state of its cluster.
+            address: `host:port` at which the other nodes and the clients reach this node.
+            cluster: the addresses of some or all nodes, as a list or as a string with commas. To
+                create a cluster, it must contain all, also this one, because a missing node could
+                have the data of an existing cluster. A string without a comma can also be a DNS
+                name with a port that has a record for each node. Unlike a client, a node does not
+                read RAFTIFY_ADDRESS, because it could join the wrong cluster.
+            data_dir: directory for the data of this node. It is created if needed. `~` is the
+                home directory.
+            backend: the database in `data_dir`. "rocksdb" needs the extra of that name.
+            initial_size: number of nodes that create the cluster. Required if `cluster` has DNS
+                names with several records, because DNS responses can be incomplete.
+            name: unique name of the machine. It identifies the machine when its address and its
+                disk change. Set it at the first start. The default is the name in the member
+                certificate, or else the address.
+            create: False if this node must only join.
+            rejoin: if an operator removed this node, keep its old data in a subdirectory, and join
+                with a new id. A node that was stopped during its removal first learns of it from
+                the others: it stops with NodeRemoved, and joins at the next start. Remove the
+                argument afterwards; otherwise the node joins again after each removal.
+            listen_address: `host:port` to listen on if it differs from `address`, for example with
+                a published container port.
+            peer_address: `host:port` of a second port that serves only the members, so that client
+                connections cannot block them. `address` and `cluster` still name the client port.
+                With `listen_address`, the node listens for it on that host.
+            secret: protects the cluster; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
+                Create it with `raftify-cli secret`. See `Config.secret`.
+            insecure: run without a secret, also outside loopback. See `Config.insecure`.
+            config: the defaults suit machines in one data centre.
+
+        Raises:
+            ConfigError: an argument is invalid, or an address outside loopback has no protection.
+                The start raises the errors of `run`.
+        """
+        config = with_arguments(config, secret, insecure=insecure)
+        logger = line_logger(logging.getLogger("raftify"))
+        own = check_machine("address", address, "state_machine", state_machine)
+        settings = cluster_settings(address, cluster, initial_size, name, create=create)
+        config = node_config(config, [own, listen_address, *settings.addresses])
+        transport = create_transport(own, listen_address, peer_address, config, logger)
+        name = machine_name(settings.name, config)
+        settings = replace(settings, name=name, peer_address=peer_address or "")
+        path = user_path("data_dir", data_dir)
+        check_bool("rejoin", rejoin)
+
+        def create_later() -> RaftNode[Machine]:
+            storage = open_storage(path, backend, config, logger, rejoin=rejoin)
+            with owned(storage):
+                return create_node(
+                    INVALID_ID,
+                    own,
+                    storage,
+                    state_machine,
+                    config=config,
+                    settings=settings,
+                    transport=transport,
+                    logger=logger,
+                )
+
+        return Raft(create_later, NodeMonitor(str(own), config), rejoin=rejoin)
+
+    @asynccontextmanager
+    async def lifespan(self, app: object, /) -> AsyncIterator[None]:
+        """Run the node as long as an ASGI application: `FastAPI(lifespan=raft.lifespan)`.
+
+        It does not wait for a leader, so that the server can always be stopped. If the node fails
+        or is removed, the cause is logged, and the process exits at once with code 1. A supervisor
+        can then restart it. `app` is not used.
+
+        Raises:
+            RaftifyError: the start has failed; see `run`.
+        """
+        try:
+            async with run_in_background(self, exit_on_failure=True):
+                yield
+        except StorageLocked as error:
+            server = "raftify-cli serve MODULE:CLASS"
+            raise in_several_workers(error, server=server, client="create_client") from None
+
+    async def ready(self, *, timeout: float | None = None) -> None:
+        """Wait until this node belongs to a cluster with a leader and has caught up.
+
+        A node that joins is a voter then, unless it has `Config.learner`. If it replaces a lost
+        disk, the old id no longer counts for the quorum, so another member can stop.
+
+        Args:
+            timeout: seconds; by default `Config.snapshot_timeout`.
+
+        Raises:
+            DeadlineExceeded: not within `timeout`. The message says what the node waits for. If
+                the program catches the exception inside the `open` block, the node continues to
+                wait, and the call can be repeated.
+            NodeStopped: the node stopped. `run` or the `open` block raises the cause.
+        """
+        state = self._node.state
+        timeout = seconds(timeout, self._node.config.snapshot_timeout)
+        deadline = Deadline(timeout)
+
+        def is_member() -> bool:
+            return state.has_joined() and state.leader_id != INVALID_ID
+
+        lack_of_space = ""
+        try:
+            while True:
+                await state.wait_until(
+                    is_member, timeout=deadline.remaining(), what="joining the cluster"
+                )
+                try:
+                    await self.read_index(timeout=deadline.remaining(minimum=0.001))
+                except QuotaExceeded as error:  # the node continues when there is space
+                    lack_of_space = str(error)
+                    if not deadline.remaining():
+                        raise DeadlineExceeded(lack_of_space) from error
+                    continue
+                # Check again: the first check may have seen an outdated membership from the disk.
+                if is_member():
+                    return
+        except (DeadlineExceeded, NoLeader) as error:
+            cause = lack_of_space or state.explain_delay(without_timeout(error))
+            reason = f"it waits for {state.waiting_for}" if state.waiting_for else cause
+            raise DeadlineExceeded(
+                f"the node {state.address} is not ready after {timeout:g} s: {reason}"
+            ) from error
+
+    async def run(self) -> None:
+        """Run the node until `quit` or `leave` is called, or until it fails.
+
+        Raises:
+            AddressInUse: another program listens on the port.
+            TransportError: this machine does not have the IP address.
+            StateMachineError: the state machine raised an exception. The node stops before the next
+                entry.
+            StorageLocked: another process uses the `data_dir` of `open`.
+            StorageError: the disk is full, or the log is damaged or belongs to another cluster.
+            NodeRemoved, StoreIdMismatch: the cluster rejects this node permanently.
+            PeerRejected: a recovered cluster has replaced that of this node. The node does not
+                start again with its data.
+            CommittedLogConflict: another member has lost committed entries. Keep this node's data,
+                because it may be the only copy of them. The node does not start again with it.
+        """
+        try:
+            await self._node.run()
+        except NodeRemoved as error:
+            if not self._rejoin:
+                raise
+            raise NodeRemoved(
+                f"{self._node.state.label} was removed from the cluster while it was stopped. "
+                "Start it again: it then joins with a new id"
+            ) from error
+
+    async def wait_until_stopped(self) -> None:
+        """Wait until the node has stopped, for example because it was removed from the cluster.
+
+        Raises:
+            RaftifyError: the node failed; see `run`.
+        """
+        await self._node.wait_until_stopped()
+
+    async def __aenter__(self) -> Self:
+        state = self._node.state
+        self._task = asyncio.create_task(self.run(), name=f"raftify-{state.node_id}")
+        try:
+            # The node may have to wait until its host name can be resolved.
+            await state.wait_forever_until(lambda: state.running is RunningState.RUNNING)
+        except NodeStopped:
+            await self._task  # raises the cause
+            raise
+        except BaseException:
+            # `__aexit__` is not called if `__aenter__` fails.
+            with suppress(asyncio.CancelledError, RaftifyError):
+                await self._quit_and_wait()
+            raise
+        self._block = InterruptedBlock(self._task)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        assert self._block is not None
+        self._block.end()
+        await self._quit_and_wait()  # raises the error that interrupted the block
+
+    async def _quit_and_wait(self) -> None:
+        """Stop the node. Raise its error if it failed.
+
+        If the caller is cancelled again, the node still stops before this call ends: the program
+        may start the next one with the same port and directory.
+        """
+
+        async def wait() -> None:
+            assert self._task is not None
+            await self._task
+
+        try:
+            await self.quit()
+        finally:
+            await run_shielded(wait())
+
+    async def quit(self, *, handover: bool = True) -> None:
+        """Stop this node. It remains a member, and `Raft.open` or `bootstrap` resumes it.
+
+        The program continues, also inside an `async with` block. The end of the block calls `quit`.
+
+        A leader first transfers leadership to a voter that has caught up, which takes a few round
+        trips and at most two election timeouts, or longer if all disks are slow. Without a suitable
+        voter it stops immediately. A candidate first waits for the result of its election, for at
+        most one election timeout. From this call on, the node accepts no leader transfer.
+        The node then calls `Service.stop` if it has one, and takes a snapshot for its next start,
+        each within `Config.shutdown_timeout`.
+        Returns when the port, the threads and the storage are released. Pending calls fail with
+        NodeStopped. Cancelling this call does not prevent the stop.
+
+        Args:
+            handover: False stops a leader immediately. The others elect a new leader after an
+                election timeout.
+        """
+        check_bool("handover", handover)
+        await self._node.quit(handover=handover)
+
+    async def leave(self, *, timeout: float | None = None, force: bool = False) -> None:
+        """Remove this node from the cluster, then stop it. The id is never used again.
+
+        As with `quit`, the program continues.
+
+        A leader first transfers leadership. If another membership change is pending, the call waits
+        for it. The node keeps running until a majority of the remaining voters has persisted the
+        removal: a new leader may need this node's vote to commit it (etcd-io/etcd#10563).
+
+        Cancelling the call keeps the node running, but does not undo a removal that was already
+        proposed. The node then stops when the others confirm the removal.
+
+        Args:
+            timeout: seconds; by default `Config.conf_change_request_timeout`.
+            force: remove the node even if the remaining active voters cannot form a quorum, and
+                stop without waiting for inactive voters.
+
+        Raises:
+            ConfChangeRejected: this is the last voter (use `quit`), or the removal needs `force`,
+                or the configuration is joint until `leave_joint` is called.
+            NoLeader: no leader accepted the removal within `timeout`. The node keeps running.
+            OutcomeUnknown: the removal may take effect. The node keeps running until then.
+            DeadlineExceeded: the node was removed, but a majority has not confirmed it within
+                `timeout`. The node keeps running until then, and `run` returns without an error.
+            NodeStopped: the node stopped for another reason.
+        """
+        await join_leave.leave(self._node, timeout=timeout, force=force)
+
+    # -- join -------------------------------------------------------------------------------
+
+    @staticmethod
+    async def request_id(
+        raft_addr: str,
+        peer_addr: str,
+        *,
+        identity: str = "",
+        timeout: float | None = None,
+        secret: Secrets | None = None,
+        insecure: bool = False,
+        config: Config | None = None,
+    ) -> ClusterJoinTicket:
+        """Reserve an id for a new node with the address `raft_addr`.
+
+        Repeating the call returns the same id until the node is removed, because the cluster
+        replicates the reservation. Without a leader, a member answers such a call: after a stop of
+        all nodes, the election may need the node that asks.
+
+        Args:
+            peer_addr: address of any member.
+            identity: name of the reservation; by default `raft_addr`.
+            secret, insecure: see `create_client`.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            NoLeader: no leader answered within `timeout` seconds.
+            JoinRejected: a member already has this address.
+            OutcomeUnknown: an id may have been reserved. Repeat the call.
+        """
+        config = with_arguments(config, secret, insecure=insecure)
+        reachable_address("raft_addr", raft_addr)
+        timeout = seconds(timeout, config.conf_change_request_timeout)
+        # For None, a client would read RAFTIFY_ADDRESS, and the node could join the wrong cluster.
+        members = split_addresses("peer_addr", peer_addr)
+        async with create_client(members, timeout=timeout, config=config) as client:
+            try:
+                return await client.request_id(raft_addr, identity=identity)
+            except NoLeader as error:
+                raise NoLeader(
+                    f"{error}. A node that has joined before needs no ticket: call "
+                    "`Raft.bootstrap` with its id and its directory"
+                ) from error
+
+    async def join_cluster(
+        self, tickets: Sequence[ClusterJoinTicket], *, timeout: float | None = None
+    ) -> None:
+        """Add the nodes of `tickets` to the cluster in one membership change.
+
+        Usually `tickets` has only this node's ticket. The node must be running. Returns when this
+        node has received the membership that contains it. Repeating the call is safe. If all these
+        nodes are voters already, it returns without a leader, so a program can call it at every
+        start. It then relies on its own log: if the node was removed meanwhile, `run` raises
+        NodeRemoved.
+
+        Raises:
+            PermissionDenied: TLS separates roles, so a new node can add only itself.
+            ConfigError: `tickets` is not a list of tickets.
+            JoinRejected: a ticket is for another cluster or node, or its id was removed.
+            NodeStopped: this node stopped; the message has the cause.
+            NoLeader: no leader accepted the change within `timeout` seconds.
+            OutcomeUnknown: the nodes may have been added, possibly only as learners.
+        """
+        await join_leave.join(self._node, tickets, timeout=timeout)
+
+    async def initialize(
+        self, members: Mapping[int, str] | Peers, *, timeout: float | None = None
+    ) -> Membership:
+        """Create a cluster from nodes that were started with a `ReservedId`; return the membership.
+
+            raft = Raft.bootstrap(ReservedId(1), ...)   # likewise 2 and 3 on their machines
+            await raft.initialize({1: "10.0.0.1:7171", 2: "10.0.0.2:7171", 3: "10.0.0.3:7171"})
+
+        Call it on one of the future voters. It returns when the membership is persisted on this
+        node, which then campaigns. The other nodes receive the membership from the leader (see
+        `wait_for_leader`). Repeating the call with the same members is safe, also on another node,
+        concurrently, and after later membership changes. If this node is lost before the others
+        have received the membership, they continue to wait.
+
+        Args:
+            members: `{id: address}`, or `Peers` with roles and metadata. It must contain this node.
+
+        Raises:
+            ConfigError: `members` is invalid, or has this node at another address or as a learner.
+            ConfChangeRejected: this node already has a cluster or a log.
+            JoinRejected: this node has requested to join another cluster.
+            DeadlineExceeded: not persisted within `timeout` seconds. It may still happen.
+        """
+        timeout = seconds(timeout, self._node.config.conf_change_request_timeout)
+        return await self._node.api.initialize(first_members(members), timeout=timeout)
+
+    # -- proposals and reads ----------------------------------------------------------------
+
+    async def propose(
+        self,
+        data: bytes | AbstractLogEntry | ProposeArgs,
+        *,
+        timeout: float | None = None,
+        term: int | None = None,
+        wait_for_apply: bool = True,
+    ) -> bytes:
+        """Replicate one entry; return the result of the state machine's `apply`.
+
+        A follower forwards the entry to the leader, and waits until its own state machine has
+        applied it, too. Without a leader, the call waits for one.
+
+        Args:
+            timeout: seconds; by default `Config.proposal_timeout`.
+            wait_for_apply: False returns as soon as the leader has applied the entry.
+            term: append the entry only if this node leads in this term. Use it for work that
+                depends on leadership (see `on_leader_change`): a deposed leader gets NotLeader.
+
+        Raises:
+            ConfigError: an argument is invalid.
+            NotLeader, LeaderTransferring, ProposalDropped: only with `term`. This node does not
+                lead in it, or transfers its leadership. Nothing was appended.
+            NoLeader: no leader accepted the entry within `timeout`. Nothing was appended.
+            RejectEntry: `apply` rejected the entry.
+            UnsupportedCommand: the leader's `entry_type` cannot decode it. Nothing was appended.
+            ProposalTooLarge, Overloaded, QuotaExceeded: nothing was appended.
+            OutcomeUnknown (also as DeadlineExceeded): the entry may or may not take effect.
+            LocalApplyPending: the entry took effect, but not yet on this node. It has the result.
+            NodeStopped: this node stopped.
+        """
+        wanted = data if type(data) is bytes else payload(data)
+        node = self._node
+        if wait_for_apply is not True:
+            check_bool("wait_for_apply", wait_for_apply)
+        timeout = seconds(timeout, node.config.proposal_timeout)
+        loop = node.state.check_loop()
+        calls = node.context.latencies.write
+        start = calls.sample(loop.time()) if calls.is_on else None  # `Calls.measure` is slower
+        try:
+            if term is not None:
+                return await node.api.propose(wanted, timeout=timeout, term=check_term(term))
+            last_error = None
+            if node.state.is_leader:
+                # A leader makes its first attempt directly. This saves the closure and the
+                # coroutine of `leader.call`, which repeats the proposal after a retryable error.
+                deadline = loop.time() + timeout
+                try:
+                    return await node.context.queue.put_proposal(wanted, loop, deadline)
+                except RaftifyError as error:
+                    if not is_retryable(error):
+                        raise
+                    last_error, timeout = error, deadline - loop.time()
+            return await node.leader.call(
+                lambda leader, remaining: leader.propose(wanted, timeout=remaining),
+                timeout=timeout,
+                what="the proposal",
+                wait_for_apply=wait_for_apply,
+                last_error=last_error,
+            )
+        except BaseException as error:
+            calls.count(error)
+            raise
+        finally:
+            if start is not None:
+                calls.observe(loop.time() - start)
+
+    @overload
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[bytes]: ...
+    @overload
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: bool,
+    ) -> list[bytes | RaftifyError]: ...
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: bool = False,
+    ) -> list[bytes] | list[bytes | RaftifyError]:
+        """Replicate many entries; return the result of each, in the order of `data`.
+
+        The entries are appended in this order, except those that the leader rejected at first, for
+        example during a change of leader: they are appended after the others. If the call is
+        cancelled, entries that were already proposed may still take effect.
+
+        Args:
+            return_exceptions: return the error of a failed entry in the place of its result.
+
+        Raises:
+            ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+            RaftifyError: an error of `propose`, if all entries have failed with its class.
+            OutcomeUnknown: other failures. The entries are no transaction, so some of them can
+                have taken effect. The first error is the `__cause__`.
+        """
+        wanted = payloads(data)
+        check_bool("return_exceptions", return_exceptions)
+        timeout = seconds(timeout, self._node.config.proposal_timeout)
+        proposing = self._node.leader.propose_many(wanted, timeout=timeout)
+        results = await self._node.context.latencies.write.measure_many(proposing)
+        return results if return_exceptions else only_results(results)
+
+    def propose_nowait(
+        self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
+    ) -> asyncio.Future[bytes]:
+        """Replicate one entry without waiting. The future has the result or error of `propose`.
+
+        The future may be ignored. So the node also logs a failure, at most once in ten seconds.
+        Call this method on the node's event loop, and from other threads
+        `asyncio.run_coroutine_threadsafe(raft.propose(...))`.
+        """
+        wanted = payload(data)
+        timeout = seconds(timeout, self._node.config.proposal_timeout)
+        self._node.state.check_loop()
+        task = asyncio.get_running_loop().create_task(self.propose(wanted, timeout=timeout))
+        self._node.context.background.add(task)
+        task.add_done_callback(self._log_failure)
+        return task
+
+    def _log_failure(self, proposal: asyncio.Future[bytes]) -> None:
+        error = None if proposal.cancelled() else proposal.exception()
+        if error is not None and (now := proposal.get_loop().time()) >= self._next_warning:
+            self._next_warning = now + _WARNING_SECONDS
+            # The text of RejectEntry can contain data, so the line has only the class.
+            self._node.context.logger.warning(
+                "an entry of propose_nowait failed with %s", type(error).__name__
+            )
+
+    def session(self) -> Session:
+        """Return a new `Session`, whose `propose` retries after failures without duplicates."""
+        owner = self._node.service.own_program.owner
+
+        def propose(entry: bytes, timeout: float | None) -> Awaitable[bytes]:
+            owned = with_owner(entry, owner)
+            if entry == OPEN_ENTRY:
+                return self._register(owned, timeout)
+            return self.propose(owned, timeout=timeout)
+
+        return Session(propose, self._node.config.proposal_timeout)
+
+    async def _register(self, entry: bytes, timeout: float | None) -> bytes:
+        """Propose the registration of a session, when fewer than `_MAX_REGISTRATIONS` run."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + seconds(timeout, self._node.config.proposal_timeout)
+        try:
+            async with asyncio.timeout_at(deadline):
+                await self._registrations.acquire()
+        except TimeoutError:
+            raise Overloaded("too many sessions wait for their registration: reuse one") from None
+        try:
+            return await self.propose(entry, timeout=max(deadline - loop.time(), 0.001))
+        finally:
+            self._registrations.release()
+
+    async def query(
+        self, data: bytes, *, stale: bool = False, timeout: float | None = None
+    ) -> bytes:
+        """Return the response of this node's state machine to a query, without a log entry.
+
+        The read is linearizable on every node: it sees all writes that were acknowledged before the
+        call (thesis section 6.4). Concurrent reads share one request to the leader. Cancelling
+        the call interrupts the state machine's `query` only if that is a coroutine function.
+
+        Args:
+            stale: answer from the local state, which may be old. It needs no leader, unless this
+                node has never had data: the call then waits for the data, or raises NoLeader.
+
+        Raises:
+            ConfigError: `data` is not bytes.
+            QueryFailed: the state machine has no `query`, or `query` raised an exception. The node
+                continues.
+            ProposalDropped: this node builds its damaged state again. Retry later.
+            NoLeader, DeadlineExceeded: no response within `timeout` seconds.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
+        """
+        node = self._node
+        question = payload(data, "a query")
+        timeout = seconds(timeout, node.config.proposal_timeout)
+        reads = node.stale_reads if check_bool("stale", stale) else node.reads
+        response: bytes = await reads.read(question, timeout)
+        return response if type(response) is bytes else response_bytes(response)
+
+    @overload
+    async def read(
+        self,
+        function: Callable[[Machine_co], Awaitable[T]],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> T: ...
+    @overload
+    async def read(
+        self,
+        function: Callable[[Machine_co], T],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> T: ...
+    async def read(
+        self,
+        function: Callable[[Machine_co], object],
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+    ) -> object:
+        """Return `function(state_machine)`. The read is linearizable, unless it is `stale`.
+
+            value = await raft.read(lambda store: store.values.get("color"))
+
+        The function runs between two entries, where `apply` runs: on the state machine's thread if
+        `apply` is a plain `def`, and otherwise on the event loop. So a slow read delays `apply`.
+        A timeout or a cancellation does not interrupt a plain function.
+
+        Args:
+            function: it must not change the state or call this node. It must return a copy, and no
+                view or generator, because `apply` continues afterwards. Its exceptions reach the
+                caller unchanged. It can be a coroutine function if `apply` is one.
+            stale: see `query`.
+            timeout: seconds; by default `Config.proposal_timeout`.
+
+        Raises:
+            ConfigError: `function` is not such a function.
+            NoLeader, DeadlineExceeded: no result within `timeout`.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
+            NodeStopped: this node stopped.
+        """
+        if not callable(function):
+            raise ConfigError(f"expected a function of the state machine, not {function!r:.60}")
+        node = self._node
+        timeout = seconds(timeout, node.config.proposal_timeout)
+        call = partial(function, node.state_machine)
+        result = await node.read(call, timeout, stale=check_bool("stale", stale))
+        if isinstance(result, Iterator | MappingView):
+            raise ConfigError(
+                f"the function returned a {type(result).__name__}, which would read the state "
+                "while `apply` changes it: return a list"
+            )
+        return result
+
+    async def read_index(self, *, timeout: float | None = None) -> int:
+        """Wait until the local state machine has all writes that were acknowledged before the call.
+
+        `apply` continues after the call, possibly on another thread. So use `read` for the state.
+        Returns the log index that the state machine has reached. After a restart, the call waits
+        until the node has restored its snapshot and applied its log, so give it a longer `timeout`.
+
+        Raises:
+            NoLeader, DeadlineExceeded: not within `timeout` seconds.
+            Overloaded: `Config.max_pending_requests` reads are waiting.
+        """
+        node = self._node
+        return await node.reads.read_index(seconds(timeout, node.config.proposal_timeout))
+
+    # -- membership; see also MembershipChanges ---------------------------------------------
+
+    def get_peers(self) -> Peers:
+        """Return the members and their addresses, as this node knows them.
+
+        Before a static cluster is created, these are `Config.initial_peers`.
+        """
+        members = self._node.state.membership.peers.values()
+        return Peers.from_membership(
+            members or (initial_peers_of(self._node.config) or {}).values()
+        )
+
+    async def add_peers(
+        self, peers: Mapping[int, str | Peer], *, timeout: float | None = None
+    ) -> Membership:
+        """Add several members in one change. They become voters, except those with role LEARNER.
+
+        Use it if an operator adds the nodes. A node that adds itself uses `join_cluster`. A node
+        that is a voter already remains a voter.
+
+        As in raftify for Rust, a program can call `add_peers(ticket.peers)` before `join_cluster`.
+        These nodes are members already, so that call only records their addresses.
+
+        Raises:
+            ConfigError, PendingConfChange, ConfChangeRejected, JoinRejected, NoLeader,
+            OutcomeUnknown: see `MembershipChanges`.
+        """
+        if not isinstance(peers, TicketPeers):
+            return await super().add_peers(peers, timeout=timeout)
+        node = self._node
+        await join_leave.wait_until_running(node.state, self._change_timeout(timeout))
+        node.context.addresses.add_peers(peers)
+        return node.state.membership.redacted()
+
+    def get_cluster_size(self) -> int:
+        """Return the number of members, including learners."""
+        return len(self._node.state.membership.member_ids())
+
+    async def _ask_leader(
+        self,
+        request: Callable[[NodeApi, float], Awaitable[T]],
+        *,
+        timeout: float,
+        what: str,
+        repeatable: bool = False,
+    ) -> T:
+        return await self._node.leader.call(
+            request,
+            timeout=timeout,
+            what=what,
+            repeatable=repeatable,
+            wait_for_apply=not repeatable,  # the repeatable requests only read
+        )
+
+    def _change_timeout(self, timeout: float | None) -> float:
+        return seconds(timeout, self._node.config.conf_change_request_timeout)
+
+    # -- leadership -------------------------------------------------------------------------
+
+    def is_leader(self) -> bool:
+        """Return True if this node believes that it leads. `read_index` is a reliable check."""
+        return self._node.state.is_leader
+
+    def get_id(self) -> int:
+        """Return this node's id."""
+        return self._node.state.node_id
+
+    def get_leader_id(self) -> int:
+        """Return the id of the leader that this node follows, or 0 if it has none."""
+        return self._node.state.leader_id
+
+    async def wait_for_leader(self, *, timeout: float | None = None) -> int:
+        """Wait until this node has a leader; return the leader's id.
+
+        Raises:
+            DeadlineExceeded: no leader within `timeout` seconds.
+        """
+        state = self._node.state
+        leader_id = INVALID_ID
+        timeout = seconds(timeout, self._node.config.proposal_timeout)
+
+        def has_leader() -> bool:
+            # The leader may be lost again before the waiting task runs.
+            nonlocal leader_id
+            leader_id = state.leader_id
+            return leader_id != INVALID_ID
+
+        await state.wait_until(has_leader, timeout=timeout, what="an election")
+        return leader_id
+
+    async def transfer_leader(
+        self, node_id: int | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Transfer leadership to another voter; return its id when it leads (thesis section 3.10).
+
+        If the call is cancelled, the transfer may still happen.
+
+        Args:
+            node_id: the new leader; by default a healthy voter that has caught up.
+            timeout: seconds; by default `Config.conf_change_request_timeout`.
+
+        Raises:
+            ConfigError: `node_id` is not a valid id.
+            ConfChangeRejected: the node is not a voter or is stopping, or no other voter is active.
+            OutcomeUnknown: the node did not become leader within an election timeout. It may still
+                do so, or another node was elected.
+            NoLeader: the cluster has no leader.
+        """
+        node = self._node
+        if node_id is not None:
+            check_node_id(node_id)
+        timeout = seconds(timeout, node.config.conf_change_request_timeout)
+        return await node.leader.transfer_leader(node_id or INVALID_ID, timeout=timeout)
+
+    def on_leader_change(
+        self, start: LeaderCallback, stop: LeaderCallback | None = None
+    ) -> LeaderTask:
+        """Run something on the leader only, for example a scheduler.
+
+            async def schedule(term: int) -> None:
+                while True:
+                    try:
+                        await raft.propose(next_job(), term=term)
+                    except RaftifyError:
+                        await asyncio.sleep(1)
+
+            task = raft.on_leader_change(schedule)
+
+        `start(term)` is called when this node leads in `term`, a quorum has confirmed it, and the
+        state machine has applied all entries that were committed before. If `start` is a coroutine
+        function, it runs as a task and is cancelled when leadership is lost. `stop(term)` is called
+        after that. The calls never overlap. If `start` raises an exception, it is logged, and
+        `start` is called again after 0.1 to 30 s while the node leads. When it has returned, it is
+        not called again in the same term. An exception of `stop` is only logged.
+
+        A deposed leader notices the new leader late, so the work of two leaders can overlap for a
+        short time. Proposals with `term=term` are safe: only the leader of that term appends them.
+        Other systems can use the term as a fencing token: each later leader has a higher one.
+
+        Call this method on the node's event loop. The work ends with `close()` of the returned
+        object, or when the node stops.
+
+        Raises:
+            ConfigError: an argument is not callable.
+        """
+        for callback in (start, *([stop] if stop is not None else [])):
+            if not callable(callback):
+                raise ConfigError(f"expected a function that takes the term, not {callback!r:.60}")
+        self._node.state.check_loop()
+        return LeaderTask(self._node, start, stop)
+
+    async def step_down(self, *, timeout: float | None = None) -> None:
+        """Give up leadership without a successor. On a follower this has no effect.
+
+        The cluster elects a leader after an election timeout, possibly this node again. To avoid
+        the pause, use `transfer_leader`.
+
+        Raises:
+            DeadlineExceeded: not processed within `timeout` seconds. It may still happen.
+            NodeStopped: the node is not running.
+        """
+        node = self._node
+        await node.api.step_down(timeout=seconds(timeout, node.config.request_timeout))
+
+    async def campaign(self, *, timeout: float | None = None) -> None:
+        """Start an election now, without waiting for the election timeout.
+
+        Returns when the campaign has started. It has no effect on a leader or a non-voter.
+
+        Raises:
+            DeadlineExceeded: not processed within `timeout` seconds. It may still happen.
+            NodeStopped: the node is not running.
+        """
+        node = self._node
+        await node.api.campaign(timeout=seconds(timeout, node.config.request_timeout))
+
+    async def ping(self, *, timeout: float | None = None) -> None:
+        """As the leader, send a heartbeat to all members now.
+
+        Raises:
+            NotLeader: this node does not lead.
+        """
+        node = self._node
+        await node.api.ping(timeout=seconds(timeout, node.config.request_timeout))
+
+    # -- snapshots and the log --------------------------------------------------------------
+
+    async def make_snapshot(self, *, timeout: float | None = None) -> int:
+        """Take a snapshot of this node's state machine now; return the log index of its state.
+
+        Raises:
+            SnapshotTemporarilyUnavailable: a membership change is being applied, or a snapshot is
+                being received. Try again.
+            DeadlineExceeded: not finished within `timeout` seconds. The snapshot continues.
+            NodeStopped: the node is not running.
+        """
+        node = self._node
+        timeout = seconds(timeout, node.config.snapshot_timeout)
+        return await node.api.make_snapshot(timeout=timeout)
+
+    async def purge_log(self, index: int, *, timeout: float | None = None) -> int:
+        """Compact this node's log up to `index`, but not beyond its latest snapshot.
+
+        A follower that needs compacted entries receives the snapshot instead. Returns the last
+        compacted index.
+
+        Raises:
+            ConfigError: `index` is not a valid index.
+            DeadlineExceeded: not finished within `timeout` seconds. The compaction continues.
+        """
+        check_int("index", index)
+        node = self._node
+        timeout = seconds(timeout, node.config.snapshot_timeout)
+        return await node.api.purge_log(index, timeout=timeout)
+
+    # -- inspection -------------------------------------------------------------------------
+
+    def state_machine(self) -> Machine_co:
+        """Return the state machine object that was passed to `bootstrap`.
+
+        It contains the entries that this node has applied. `apply` can be running, so prefer
+        `read`. Do not modify it, because the other replicas would not get the change.
+        """
+        return self._node.state_machine
+
+    def storage(self) -> StableStorage:
+        """Return this node's storage, for reading.
+
+        Do not write to it, because the node keeps the state of its log in memory.
+        """
+        return self._node.storage
+
+    def metrics(self) -> Metrics:
+        """Return the current metrics of this node, an immutable value."""
+        return self._node.metrics.read()
+
+    def watch(self, *, interval: float = 0.1) -> Watch:
+        """Iterate over the node's metrics: now, after each change, and when the node has stopped.
+
+            async for metrics in raft.watch():
+                print(metrics.term, metrics.leader_id)
+
+        A slow consumer misses intermediate values. Fields that contain an age do not count as
+        changes.
+
+        Args:
+            interval: minimum number of seconds between two values.
+        """
+        if isinstance(interval, bool) or not isinstance(interval, int | float) or interval < 0:
+            raise ConfigError(f"interval must be a number of seconds >= 0, not {interval!r}")
+        # `seconds` rejects 0, which is valid here.
+        return Watch(self._node, seconds(interval or None, 0.0))
+
+    def wait(self, timeout: float | None = None) -> Wait:
+        """Return an object that waits for a state of this node, for at most `timeout` seconds:
+
+            await raft.wait(10).applied_index_at_least(index)
+
+        The default timeout is `Config.proposal_timeout`.
+        """
+        return Wait(self._node, seconds(timeout, self._node.config.proposal_timeout))
+
+    def inspect(self, *, decoder: EntryDecoder | None = None) -> NodeReport:
+        """Return the node's metrics, its internal state and its last log entries.
+
+        A stopped node returns its last report. `as_dict()` converts the result for JSON.
+
+        Args:
+            decoder: the class of the program's log entries, or a function from bytes to an object
+                with a readable `str`. Each proposal then has its `text`, or the decoder's
+                exception as `decode_error`.
+
+        Raises:
+            ConfigError: `decoder` is neither.
+        """
+        report = self._node.inspect()
+        return report if decoder is None else with_decoded(report, decoder)
+
+    @property
+    def monitor(self) -> NodeMonitor:
+        """The health checks and the report of this node, for any thread."""
+        return self._monitor
+
+    @property
+    def extension(self) -> ServiceCalls:
+        """The calls for a layer on top of this one; see the provisional `raftify.extensions`."""
+        return ServiceCalls(self._node)
+
+    @property
+    def runtime_config(self) -> RuntimeConfig:
+        """The node's automatic activities: ticks, heartbeats, elections. Each can be disabled."""
+        return self._node.state.runtime_config
+
+    async def send_message(self, message: Message, *, timeout: float | None = None) -> None:
+        """Deliver a Raft message to this node, as if the member in its `from_` had sent it.
+
+        For tools and tests: a message that no member would send can damage the cluster.
+
+        Raises:
+            ConfigError: `message` is not a `Message`, or one of its fields is invalid.
+            DeadlineExceeded: the node's message queue was full for `timeout` seconds, by default
+                `Config.request_timeout`. The message was not processed.
+            MalformedMessage: the message violates the protocol.
+            PeerRejected: the message is for another node.
+            StepLocalMessage: nodes do not send this message type.
+        """
+        node = self._node
+        wanted = checked_message(message)
+        validate_unary_message(wanted, to_id=node.state.node_id)
+        timeout = seconds(timeout, node.config.request_timeout)
+        await node.context.queue.put_message(wanted, timeout=timeout)

@@ -1,1 +1,0 @@
-"""The commands of `raftify-cli`, in one file for each group."""

@@ -1,0 +1,309 @@
+"""`raftify-cli serve`, which runs a node.
+
+`serve` runs a node of the state machine or the `State` class in its argument. It loads the
+settings, calls the function of `--setup`, configures the logs, and starts the node and the optional
+HTTP port. Each child process calls that function, too. `serve` prints one line when the node has a
+leader and has caught up, and stops the node after SIGTERM or SIGINT.
+
+A supervisor such as systemd restarts the process after a failure. That repairs most failures, but
+some restarts are useless. So `serve` reports these failures as ConfigError or StorageError, for
+which `main` returns exit code 2. The unit in `deploy/systemd` does not restart after this code.
+
+Invariants:
+
+- The exit code is 2 for wrong settings, for errors of the storage, and if the other nodes reject
+  this node, for example at its start after a removal. It is 1 for a rejected certificate, and for
+  an address that the machine does not have yet, because a restart can help.
+- The exit code is 0 after SIGTERM or SIGINT, and when the node has applied its own removal.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import faulthandler
+import inspect
+import os
+import signal
+import sys
+from contextlib import nullcontext, suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from raftify.api.raft import Raft
+from raftify.cli.format import Decoders, import_callable
+from raftify.cli.options import (
+    Commands,
+    add_command,
+    add_secret_file,
+    address_list,
+    secret_option,
+    with_names,
+)
+from raftify.cli.output import print_result
+from raftify.concurrency.event_loop import new_event_loop
+from raftify.concurrency.files import reject_links
+from raftify.concurrency.lifespan import handle_signal
+from raftify.concurrency.subprocesses import Startup
+from raftify.config import Config
+from raftify.config.protection import SECRET_VARIABLES, with_arguments
+from raftify.errors import (
+    CertificateRejected,
+    CommittedLogConflict,
+    ConfigError,
+    DeadlineExceeded,
+    PeerRejected,
+    StateMachineError,
+    StorageError,
+)
+from raftify.errors.arguments import signature_of
+from raftify.errors.logs import configure_logs, logs_around_setup, logs_json
+from raftify.errors.text import printable
+from raftify.errors.tracebacks import place_of
+from raftify.health.machine_reports import problems_of
+from raftify.peers import DEFAULT_PORT, with_port
+from raftify.state_machine import AbstractStateMachine
+from raftify.storage.backend import LOG_NAMES
+from raftify.wire.problem import ProblemKind
+
+_EPILOG = """\
+exit codes:
+  0  stopped by SIGTERM or Ctrl-C, or the node has applied its own removal
+  1  the node failed
+  2  invalid arguments or settings, unusable data, or the cluster rejects this node
+"""
+
+
+def add_serve(commands: Commands) -> None:
+    serve = add_command(
+        commands,
+        "serve",
+        "run a node of a state machine or of a State class",
+        _serve,
+        details="Use the same command at every start. Programs call a class with raftify.Client.",
+    )
+    serve.epilog = _EPILOG
+    add = serve.add_argument
+    add("state", metavar="MODULE:CLASS", help="the class; raftify:Locks serves only locks")
+    add(
+        "--address",
+        required=True,
+        type=with_port,
+        metavar="HOST[:PORT]",
+        help=f"of this node, for nodes and clients; the default port is {DEFAULT_PORT}",
+    )
+    add(
+        "--cluster",
+        required=True,
+        type=address_list,
+        metavar="HOST[:PORT],...",
+        help="addresses of all nodes, or one DNS name with a record for each node",
+    )
+    add("--data-dir", type=Path, required=True, metavar="DIR", help="for the data of this node")
+    add("--config", type=Path, metavar="FILE", help="TOML settings; RAFTIFY_* overrides them")
+    add_secret_file(serve)
+    add("--insecure", action="store_true", help="run without a secret, also outside loopback")
+    add("--certs", type=Path, metavar="DIR", help="use TLS, with a directory from `certs issue`")
+    add("--backend", choices=("lmdb", "rocksdb"), default="lmdb", help="default: lmdb")
+    add("--initial-size", type=int, metavar="N", help="number of nodes that create the cluster")
+    add("--name", help="of this machine (default: the name in its certificate, or the address)")
+    add("--no-create", action="store_true", help="only join; never create a cluster")
+    add("--rejoin", action="store_true", help="join with a new id if this node was removed")
+    add("--pause-jobs", action="store_true", help="pause all jobs, until `jobs resume`")
+    add("--listen-address", type=with_port, metavar="HOST[:PORT]", help="if it is not --address")
+    add("--peer-address", metavar="HOST:PORT", help="a second port that serves only the members")
+    add("--http", metavar="HOST:PORT", help="a port for /healthz, /readyz and /metrics")
+    add("--console", action="store_true", help="serve the web console on the port of --http")
+    add("--allow-host", action="append", default=[], metavar="NAME", help="a name of the console")
+    add_log_options(serve)
+
+
+def add_log_options(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments for `set_up_logs`."""
+    add = parser.add_argument
+    add("--setup", metavar="MODULE:FUNCTION", help="runs in each process, for settings and logs")
+    levels = ("debug", "info", "warning", "error")
+    add("--log-level", choices=levels, default="info", help="default: info")
+    add("--log-format", choices=("text", "json"), default="text", help="default: text")
+
+
+def _load_config(arguments: argparse.Namespace) -> Config:
+    """Return the settings from the file of `--config`, the environment and the options.
+
+    The options for the protection take precedence. `--secret-file`, `--certs` and `--insecure` each
+    hide a secret in the environment, and `--secret-file` also hides its certificate directory.
+    Otherwise a secret and certificates could both be set, which is an error.
+    """
+    secret = secret_option(arguments)
+    variables = dict(os.environ)
+    if secret or arguments.certs or arguments.insecure:
+        variables |= dict.fromkeys(SECRET_VARIABLES, "")
+    if secret:
+        variables.pop("RAFTIFY_TLS__DIRECTORY", None)
+    if arguments.certs:
+        variables["RAFTIFY_TLS__DIRECTORY"] = str(arguments.certs)
+    config = Config.load(arguments.config, environment=variables)
+    return with_arguments(config, secret, insecure=arguments.insecure)
+
+
+def _serve(arguments: argparse.Namespace, _decoders: Decoders) -> None:
+    """Run a node until it stops. Convert its failure to the error with the right exit code."""
+    level = arguments.log_level.upper()
+    as_json = arguments.log_format == "json"
+    if as_json:
+        configure_logs(level, as_json=True)  # so that errors of the next steps are JSON, too
+    config = _load_config(arguments)
+    if arguments.console and arguments.http is None:
+        raise ConfigError("--console needs a port: add --http HOST:PORT")
+    reject_links(Path(arguments.data_dir).absolute(), LOG_NAMES)  # before the children start
+    # SIGUSR1 writes the stacks of all threads to standard error. Unlike `bug-report`, this works
+    # while the event loop is blocked.
+    if sys.platform != "win32":
+        faulthandler.register(signal.SIGUSR1, file=2)
+    startup = Startup([name for name in (arguments.state, arguments.setup) if name])
+    # The user's module may configure logging, so it is imported before `set_up_logs`.
+    state = import_callable(arguments.state)
+    setup = set_up_logs(arguments.setup, level, as_json=as_json)
+    # The signal handlers cancel the main task, so a cancellation is a normal stop.
+    with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=new_event_loop) as runner:
+        try:
+            runner.run(_run_node(state, setup, startup, config, arguments))
+        except CommittedLogConflict as error:
+            raise StorageError(str(error)) from error
+        except CertificateRejected:
+            # Exit code 1: the wrong certificate can be the leader's, so a restart can help.
+            raise
+        except PeerRejected as error:
+            # Exit code 2. For example, `recover` has replaced this node's cluster.
+            raise StorageError(str(error)) from error
+        except StateMachineError as error:
+            if isinstance(error.__cause__, ConfigError):  # a restart cannot help
+                raise ConfigError(str(error)) from error
+            raise
+
+
+def set_up_logs(name: str | None, level: str, *, as_json: bool) -> Any:
+    """Configure the logs, and call the function `name` of `--setup`. Return that function.
+
+    The levels and handlers that the function sets have priority over those of the options.
+    """
+    if name is None:
+        with logs_around_setup(level, as_json=as_json):
+            return None
+    setup: Any = import_callable(name)
+    check_setup(setup)
+    with logs_around_setup(level, as_json=as_json):
+        try:
+            setup()
+        except Exception as error:
+            raise _failure_of(name, error) from error
+    return setup
+
+
+def check_setup(setup: object) -> None:
+    """Raise ConfigError unless a child process can find `setup` by its name, and call it."""
+    function = inspect.unwrap(setup) if callable(setup) else None
+    if inspect.isfunction(function) and not inspect.ismethod(setup):
+        with suppress(TypeError):
+            inspect.signature(function).bind()
+            if not inspect.iscoroutinefunction(function):
+                return
+    raise ConfigError(
+        f"--setup must be a plain function of a module that needs no arguments, not {setup!r:.60}"
+    )
+
+
+async def _run_node(
+    state: Any, setup: Any, startup: Startup, config: Config, arguments: argparse.Namespace
+) -> None:
+    """Run a node of the class `state` until it stops."""
+    # Other commands start faster without these modules.
+    from raftify.monitoring.http import serve_http  # noqa: PLC0415
+
+    task = asyncio.current_task()
+    assert task is not None
+    for number in (signal.SIGINT, signal.SIGTERM):
+        handle_signal(number, task.cancel)
+    start: Any
+    if isinstance(state, type) and issubclass(state, AbstractStateMachine):
+        start = partial(Raft.open, _create_machine(state, arguments))
+    elif sys.platform == "win32":  # the children need the signals and the limits of POSIX
+        from raftify.objects.api.node import Node  # noqa: PLC0415
+
+        start = partial(Node, state, pause_jobs=arguments.pause_jobs)
+    else:
+        from raftify.objects.server.node import ServedNode  # noqa: PLC0415
+
+        start = partial(
+            ServedNode, state, setup=setup, startup=startup, pause_jobs=arguments.pause_jobs
+        )
+    node = start(
+        address=arguments.address,
+        # In a string, a single address can be a DNS name for all nodes.
+        cluster=",".join(arguments.cluster),
+        data_dir=arguments.data_dir,
+        backend=arguments.backend,
+        initial_size=arguments.initial_size,
+        name=arguments.name,
+        create=not arguments.no_create,
+        rejoin=arguments.rejoin,
+        listen_address=arguments.listen_address,
+        peer_address=arguments.peer_address,
+        config=config,
+    )
+    http = (
+        nullcontext()
+        if arguments.http is None
+        else serve_http(
+            node, arguments.http, console=arguments.console, allowed_hosts=arguments.allow_host
+        )
+    )
+    # The HTTP port opens first, so that it answers health checks while the node starts.
+    async with http, node:
+        raft = node if isinstance(node, Raft) else node.raft
+        while True:
+            with suppress(DeadlineExceeded):  # wait without limit; the node logs what it waits for
+                await raft.ready()
+                break
+        with suppress(BrokenPipeError):  # a closed standard output must not stop the node
+            _print_started(raft, arguments)
+        await raft.wait_until_stopped()
+
+
+def _create_machine(
+    kind: type[AbstractStateMachine], arguments: argparse.Namespace
+) -> AbstractStateMachine:
+    """Return an instance of the state machine. Raises ConfigError."""
+    if arguments.pause_jobs:
+        raise ConfigError("--pause-jobs belongs to a State class: omit it")
+    try:
+        signature_of(kind).bind()
+    except TypeError as error:
+        raise ConfigError(
+            f"`serve` calls {arguments.state} without arguments, but it is {error}: give it a "
+            "default, or read the value from an environment variable"
+        ) from error
+    try:
+        return kind()
+    except Exception as error:
+        raise _failure_of(arguments.state, error) from error
+
+
+def _failure_of(name: str, error: Exception) -> ConfigError:
+    """Return the error for an exception of the user's function or class `name`."""
+    place = f" at {place}" if (place := place_of(error)) else ""
+    return ConfigError(f"{name} raised {type(error).__name__}{place}: {error}")
+
+
+def _print_started(raft: Raft[Any], arguments: argparse.Namespace) -> None:
+    """Print that the node serves, or why its class cannot use the stored data."""
+    values: dict[str, object] = {"node_id": raft.get_id(), "address": arguments.address}
+    who = with_names(f"node {raft.get_id()}", raft.metrics().membership)
+    text = f"{who} serves {arguments.state} at {arguments.address}"
+    for problem in problems_of(raft.state_machine()):
+        if problem.kind is ProblemKind.SHAPE:
+            values["problem"] = problem.text
+            text = f"{who} runs at {arguments.address}, but {printable(problem.text)}"
+    print_result(values, text, raw=arguments.raw or logs_json())
+    sys.stdout.flush()

@@ -1,0 +1,391 @@
+"""`raftify-cli status` and `console`: show the state of a whole cluster.
+
+`monitoring/` polls the members and derives the `ClusterStatus`. This module prints it: the problems
+first, and then a table of the members. `--wait` polls until the cluster is healthy, and `--watch`
+prints the status each second. `console` serves a web page with the status until SIGTERM or SIGINT.
+
+Scripts decide by the exit code of `status`, so it is 0 only for a healthy cluster, also if the
+reader has closed the output.
+
+The table must fit into a terminal without a cut number. So it omits columns without values, shows a
+term or a version that all members share in a line above it, and continues in a second table if it
+is still too wide.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import signal
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict
+from typing import TYPE_CHECKING, Final
+
+from rich import box
+from rich.cells import cell_len
+from rich.console import Console
+from rich.table import Table
+from rich.text import Text
+
+from raftify.cli.format import Decoders
+from raftify.cli.options import (
+    Commands,
+    add_address,
+    add_command,
+    client_config,
+    log_index,
+    open_poller,
+    positive_seconds,
+)
+from raftify.cli.output import format_bytes, make_console, print_json, print_problem, print_result
+from raftify.concurrency.lifespan import handle_signal
+from raftify.errors.arguments import require_extra
+from raftify.monitoring import ANSWER_TIMEOUT
+from raftify.peers import Address
+from raftify.wire.problem import Problem, ProblemKind
+
+if TYPE_CHECKING:
+    from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus
+    from raftify.monitoring.poller import ClusterPoller
+    from raftify.monitoring.releases import DataStatus
+
+_EPILOG: Final = """\
+exit codes:
+  0  healthy
+  1  the cluster has a leader; it has a problem, or this machine cannot reach a member;
+     with --wait, also if commands still wait for an upgrade
+  2  invalid usage or arguments
+  3  there is no leader, or this machine cannot find out
+"""
+#: The maximum width of a table in characters, if the output is not a terminal.
+_WIDTH: Final = 80
+#: The line for each value of `ClusterStatus.security`. "insecure" has none, because the status has
+#: a warning for it.
+_SECURITY_TEXTS: Final = {
+    "loopback": "no secret; only programs on the same machine can connect",
+    "secret": "encrypted, with a secret",
+    "tls": "encrypted, with certificates",
+}
+#: This is no `Problem`: nothing has failed, and an operator cannot change the program.
+_NO_DIGEST: Final = (
+    "note: the members cannot detect a diverged state, because the state machine has no `digest` "
+    "method; see docs/state-machines/contract.md"
+)
+#: This is no `Problem` either. It would never end on Windows, and so hide the other warnings.
+_NO_ISOLATION: Final = (
+    "note: members run the State class on threads, so a bug in it can stop several of them. Except "
+    "on Windows, `raftify-cli serve` prevents that; see docs/objects/debugging.md"
+)
+
+
+def add_status(commands: Commands) -> None:
+    status = add_command(
+        commands,
+        "status",
+        "show whether the cluster is healthy, and the state of all members",
+        _status,
+        details="It asks all members in parallel. --timeout applies to each of them. The first "
+        "line says `healthy`, or names the most important problem. Warnings do not change the exit "
+        "code. The column `lag` counts the committed entries that a member has not applied.\n\n"
+        "With --json, `has_leader` is null if the members that do not answer can have a leader. A "
+        "safety check must not treat this as false.",
+    )
+    status.epilog = _EPILOG
+    add_address(status, timeout=1.0)
+    mode = status.add_mutually_exclusive_group()
+    mode.add_argument("--watch", action="store_true", help="update each second, until Ctrl-C")
+    mode.add_argument(
+        "--wait",
+        type=positive_seconds,
+        default=0,
+        metavar="SECONDS",
+        help="wait at most this long until the cluster is healthy, and runs no upgrade",
+    )
+    status.add_argument(
+        "--voters", type=log_index, metavar="N", help="another number of voters is a problem"
+    )
+
+
+def add_web_console(commands: Commands) -> None:
+    console = add_command(
+        commands,
+        "console",
+        "serve a live web page with the state of the cluster",
+        lambda arguments, _decoders: asyncio.run(_serve_console(arguments)),
+        details="The page is read-only and has no login. --timeout applies to each member.",
+    )
+    add_address(console, timeout=ANSWER_TIMEOUT)
+    console.add_argument(
+        "--listen", default="127.0.0.1:7180", metavar="HOST:PORT", help="default: %(default)s"
+    )
+    console.add_argument(
+        "--allow-host",
+        action="append",
+        default=[],
+        metavar="NAME",
+        help="a DNS name under which browsers open the page; can be given several times",
+    )
+
+
+async def _serve_console(arguments: argparse.Namespace) -> None:
+    require_extra("http", "aiohttp", "the console")
+    from raftify.monitoring.console import serve_console  # noqa: PLC0415 - optional
+
+    listen = Address.parse(arguments.listen)
+    stop = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        handle_signal(number, stop.set)
+    async with serve_console(
+        listen,
+        arguments.addresses,
+        client_config(arguments),
+        cluster_id=arguments.cluster_id,
+        timeout=arguments.timeout,
+        allowed_hosts=[listen.host, *arguments.allow_host],
+    ):
+        url = f"http://{listen}/"
+        print_result({"url": url}, f"the console is at {url}", raw=arguments.raw)
+        sys.stdout.flush()
+        await stop.wait()
+
+
+def _status(arguments: argparse.Namespace, _decoders: Decoders) -> int:
+    # By default, gRPC prints a line for each failed TLS handshake. These lines would hide the
+    # status, which names the cause.
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
+    status = asyncio.run(_observe(arguments))
+    if arguments.wait and status.healthy and (reason := _reason_to_wait(status)):
+        print_problem(f"the time has ended before the upgrade: {reason.text}")
+        return 1
+    return 0 if status.healthy else 1 if status.leader_id else 3
+
+
+async def _observe(arguments: argparse.Namespace) -> ClusterStatus:
+    """Wait for a healthy cluster if `--wait` is given. Print the status, and return it."""
+    console = make_console()
+    deadline = time.monotonic() + arguments.wait
+    async with open_poller(arguments, arguments.addresses, arguments.timeout) as poller:
+        poller.observations.expected_voters = arguments.voters
+        status = await _wait(poller, deadline)
+        # `main` would return 0 for this error, and 0 means healthy.
+        with suppress(BrokenPipeError):
+            _print(console, status, arguments)
+            while arguments.watch:
+                await asyncio.sleep(1)
+                status = await poller.status()
+                _print(console, status, arguments)
+    return status
+
+
+async def _wait(poller: ClusterPoller, deadline: float) -> ClusterStatus:
+    """Return the status when there is no reason to wait, or waiting cannot help, or at `deadline`.
+
+    A healthy member may lag by a second, and the reports are of different moments. So the first
+    healthy status can show a lag that ends with the next report. The wait therefore continues
+    until all members have applied the entries that were committed in that status.
+    """
+    # The problems that a terminal has already shown as the reason for the wait.
+    announced = set()
+    committed: int | None = None
+    while True:
+        status = await poller.status()
+        first = _reason_to_wait(status)
+        if first is not None:
+            committed = None
+        else:
+            if committed is None:
+                committed = max((member.committed or 0 for member in status.members), default=0)
+            if all((member.applied or 0) >= committed for member in status.members):
+                return status
+        is_refused = poller.observations.is_refused() or _is_release_refused(status)
+        if is_refused or time.monotonic() >= deadline:
+            return status
+        if first is not None and sys.stderr.isatty():
+            key = first.kind, first.name, first.node_id
+            if key not in announced:
+                announced.add(key)
+                print(f"waiting: {_waiting_text(status, first)}", file=sys.stderr)
+        await asyncio.sleep(0.1)
+
+
+def _waiting_text(status: ClusterStatus, problem: Problem) -> str:
+    """Return the reason for a wait. A lag is normal after a start, so it gets no advice yet."""
+    if problem.kind is ProblemKind.BEHIND:
+        return f"{status.label(problem.node_id)} is catching up"
+    return problem.text
+
+
+def _reason_to_wait(status: ClusterStatus) -> Problem | None:
+    """Return the first problem of an unhealthy cluster, or the warning of a running upgrade.
+
+    An upgrade can still be refused, so a script must not take it for the end of its deployment.
+    """
+    if not status.healthy:
+        return status.problems[0]
+    for problem in status.problems:
+        if problem.kind is ProblemKind.UPGRADE:
+            return problem
+    # A new leader reports the upgrade only when it has the releases of the other voters.
+    active = status.data and status.data.release
+    for member in status.members:
+        if member.node_id == status.leader_id and member.release not in (None, active):
+            return Problem(ProblemKind.UPGRADE, "the release of the leader is not active yet")
+    return None
+
+
+def _is_release_refused(status: ClusterStatus) -> bool:
+    """Return True if all members have one release, and the leader has refused its upgrade.
+
+    No command runs until an installer starts the previous release, so it must learn that at once.
+    """
+    releases = {member.release for member in status.members}
+    if status.data is None or len(releases) > 1 or status.data.release in releases:
+        return False
+    kinds = {problem.kind for problem in status.problems if problem.node_id == status.leader_id}
+    # A report still has an earlier refusal in the first second of an upgrade.
+    return ProblemKind.SHAPE in kinds and ProblemKind.UPGRADE not in kinds
+
+
+def _print(console: Console, status: ClusterStatus, arguments: argparse.Namespace) -> None:
+    if arguments.raw:
+        print_json(asdict(status))
+    else:
+        with console:  # one write, so that the screen does not flicker
+            if arguments.watch:
+                console.clear()
+            show_status(console, status)
+    sys.stdout.flush()
+
+
+def show_status(console: Console, status: ClusterStatus) -> None:
+    """Print "healthy" or the problems, the table, and why members do not answer."""
+    if status.healthy:
+        text = f": {status.label(status.leader_id)} is the leader, and all members have caught up"
+        console.print(Text.assemble(("healthy", "bold green"), text), soft_wrap=True)
+    for problem in status.problems:
+        label = ("warning", "bold yellow") if problem.is_warning else ("problem", "bold red")
+        console.print(Text.assemble(label, f": {problem.text}{_since(problem)}"), soft_wrap=True)
+    if status.security in _SECURITY_TEXTS:
+        console.print(f"security: {_SECURITY_TEXTS[status.security]}", soft_wrap=True)
+    if not status.has_digest and len(status.members) > 1:
+        console.print(_NO_DIGEST, soft_wrap=True)
+    if status.lacks_isolation and len(status.members) > 1:
+        console.print(_NO_ISOLATION, soft_wrap=True)
+    if (jobs := status.jobs) and (
+        jobs.waiting or jobs.dead or jobs.is_paused or jobs.paused_functions
+    ):
+        counts = f"{jobs.waiting:,} waiting, {jobs.late:,} late, {jobs.dead:,} dead"
+        line = f"jobs: {counts}{', paused' if jobs.is_paused else ''}"
+        if jobs.paused_functions:
+            line += f"; paused functions: {', '.join(jobs.paused_functions)}"
+        console.print(line, soft_wrap=True)
+    if status.data is not None:
+        _show_data(console, status.data)
+    if status.members:
+        _show_members(console, status)
+
+
+def _show_members(console: Console, status: ClusterStatus) -> None:
+    active = status.data and status.data.release
+    has_one_release = all(member.release in (None, active) for member in status.members)
+    rows = [_cells(member) for member in status.members]
+    columns = {name: [row[name] for row in rows] for name in rows[0]}
+    # The lag is known only if the leader answers. Otherwise the column "log" shows which member has
+    # the most entries.
+    if any(lag is not None for lag in columns["lag"]):
+        del columns["log"]
+    if has_one_release:  # the line of the data shows it
+        del columns["release"]
+    # The distinct known values of each column. A column without any is omitted.
+    values = {name: set(cells) - {None} for name, cells in columns.items()}
+    same = {name: values.pop(name).pop() for name in ("term", "version") if len(values[name]) == 1}
+    if same:
+        console.print(", ".join(f"{name} {value}" for name, value in same.items()), soft_wrap=True)
+    texts = {
+        name: ["-" if cell is None else str(cell) for cell in cells]
+        for name, cells in columns.items()
+        if values.get(name)
+    }
+    for table in _tables(status, texts, console.width if console.is_terminal else _WIDTH):
+        console.print(table, crop=False)
+    for member in status.members:
+        if member.error:
+            text = f"{status.label(member.node_id)}: {member.error}"
+            console.print(text, style="dim", soft_wrap=True)
+
+
+def _show_data(console: Console, data: DataStatus) -> None:
+    line = f"data: version {data.release.version}, shape {data.release.shape}"
+    if data.kept_fields:
+        line += f"; kept for a newer release: {', '.join(data.kept_fields)}"
+    console.print(Text(line), soft_wrap=True)
+    if (upgrade := data.next_upgrade) is not None:
+        style = "bold" if upgrade.has_way_back else "bold yellow"
+        console.print(Text.assemble(("upgrade", style), f": {upgrade.text}"), soft_wrap=True)
+
+
+def _tables(
+    status: ClusterStatus, columns: dict[str, list[str]], max_width: int
+) -> Iterator[Table]:
+    """Yield tables of at most `max_width` characters. Each repeats the column of the machine."""
+    widths = {name: max(map(cell_len, (name, *cells))) + 2 for name, cells in columns.items()}
+    first, second, *others = columns
+    parts = [[first, second]]
+    for name in others:
+        if sum(widths[each] for each in (*parts[-1], name)) > max_width:
+            parts.append([first])
+        parts[-1].append(name)
+    for part in parts:
+        # With an explicit width, rich does not cut the cells to fit the console.
+        width = sum(widths[name] for name in part)
+        table = Table(box=box.SIMPLE_HEAD, pad_edge=False, collapse_padding=True, width=width)
+        for name in part:
+            table.add_column(name, justify="left" if name in (first, "role") else "right")
+        for row, member in enumerate(status.members):
+            style = "red" if member.error else "bold" if member.node_id == status.leader_id else ""
+            table.add_row(*(columns[name][row] for name in part), style=style)
+        yield table
+
+
+def _cells(member: MemberStatus) -> dict[str, object]:
+    """Return the row of a member, by the title of the column. None is an unknown value."""
+    days = member.certificate_days_left
+    return {
+        "machine": member.name or member.address,
+        "id": member.node_id,
+        "role": member.role,
+        "term": member.term,
+        "contact": _duration(member.last_contact_seconds),
+        "log": member.last_index,
+        "applied": member.applied,
+        "lag": member.lag,
+        "data": None if member.data_bytes is None else format_bytes(member.data_bytes),
+        "snapshot": _duration(member.snapshot_age_seconds),
+        "version": member.version,
+        "release": member.release and f"v{member.release.version} {member.release.shape[:8]}",
+        "cert": None if days is None else "expired" if days < 0 else _duration(days * 86400),
+    }
+
+
+def _since(problem: Problem) -> str:
+    """Return the start of a problem as the end of its line, such as " (since ..., 5 min ago)"."""
+    if problem.seconds is None:
+        return ""
+    # After 12 hours, the time of day is not clear without the date.
+    pattern = "%H:%M:%S %Z" if problem.seconds < 43200 else "%Y-%m-%d %H:%M %Z"
+    start = time.strftime(pattern, time.localtime(time.time() - problem.seconds))
+    return f" (since {start}, {_duration(problem.seconds)} ago)"
+
+
+def _duration(seconds: float | None) -> str | None:
+    """Return a duration in the largest unit that fits twice, such as "90 s" or "2 min"."""
+    if seconds is None:
+        return None
+    for size, unit in ((86400, "d"), (3600, "h"), (60, "min"), (1, "s")):
+        if seconds >= 2 * size:
+            return f"{seconds // size:.0f} {unit}"
+    return f"{seconds:.1f} s"

@@ -1,0 +1,18 @@
+"""Access from a program that is not a member: `create_client` and `RaftServiceClient`.
+
+    client.py         `RaftServiceClient`
+    endpoints.py      the addresses and the connections; finds the leader
+    leader_call.py    sends a request to the leader, and repeats it if that is safe
+    session.py        `Session`: repeated proposals that are applied at most once
+    membership.py     the calls that change the membership
+    payloads.py       checks the data of a call before it is sent
+    spread_reads.py   sends linearizable reads to a random member
+    stale_reads.py    sends a stale query to any member that can answer it
+
+`Raft` uses `session.py`, `membership.py` and `payloads.py`, too.
+"""
+
+from raftify.client.client import RaftServiceClient, create_client
+from raftify.client.endpoints import Connect
+
+__all__ = ["Connect", "RaftServiceClient", "create_client"]

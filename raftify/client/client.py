@@ -1,0 +1,813 @@
+"""`RaftServiceClient`: access to a cluster for programs that are not members.
+
+`create_client` checks its arguments, and returns a client that connects at its first call. The
+calls differ in the node that they use:
+
+- Proposals, linearizable reads and changes of the membership go to the leader. They are repeated
+  until their deadline after a temporary failure that had no effect. After an unknown outcome, a
+  read is repeated, but a write raises OutcomeUnknown. `session` repeats writes safely.
+- `inspect`, `metrics`, `read_state`, `make_snapshot`, `initialize` and `send_message` go to the
+  first address that the client was given. They are not repeated.
+- A stale `query` prefers that address, but can use any member (`stale_reads.py`).
+- `get_cluster_view`, `get_peers` and `stream` prefer the leader, but can use any member. After an
+  error of a stream, the caller must open a new one, which then avoids that member.
+
+`endpoints.py` keeps the connections and finds the leader. `leader_call.py` decides about the
+repetitions, and `membership.py` has most calls that change the membership. With
+`Config.spread_reads`, `spread_reads.py` sends linearizable queries to other members, too.
+`crash_guard.py` prevents the repetition of a query that may have stopped its member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections import Counter
+from collections.abc import (
+    AsyncGenerator,
+    Awaitable,
+    Callable,
+    Generator,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from dataclasses import dataclass
+from typing import Final, Literal, Self, TypeVar, cast, overload
+
+from raftify.client.crash_guard import CrashGuard
+from raftify.client.endpoints import PROBE_TIMEOUT, Connect, EndpointTracker
+from raftify.client.leader_call import LeaderCall, NodeRequest
+from raftify.client.membership import MembershipChanges, first_members
+from raftify.client.payloads import message as checked_message
+from raftify.client.payloads import only_results, payload, payloads
+from raftify.client.session import Session
+from raftify.client.spread_reads import SpreadReads
+from raftify.client.stale_reads import StaleReads
+from raftify.concurrency.backoff import Backoff
+from raftify.concurrency.tasks import Deadline
+from raftify.config import Config, TlsConfig
+from raftify.config.load import ADDRESS_VARIABLE
+from raftify.config.protection import Secrets, with_arguments, with_environment
+from raftify.core.types import INVALID_ID, Message
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    NodeStopped,
+    NoLeader,
+    OutcomeUnknown,
+    Overloaded,
+    PeerRejected,
+    PeerUnreachable,
+    RaftifyError,
+)
+from raftify.errors.arguments import as_list, check_bool, text
+from raftify.errors.arguments import seconds as checked_seconds
+from raftify.errors.effects import EarlierEffect
+from raftify.errors.reasons import ErrorReason
+from raftify.errors.timeouts import name_timeout, naming_timeout, without_timeout
+from raftify.peers import (
+    Address,
+    ClusterJoinTicket,
+    ClusterView,
+    Membership,
+    Peer,
+    Peers,
+    check_name,
+    check_node_id,
+    check_peer,
+    reachable_address,
+    split_addresses,
+    with_port,
+)
+from raftify.state_machine import AbstractLogEntry
+from raftify.transport import connect as connect_over_grpc
+from raftify.transport.interface import Handshake, NodeApi, RemoteNode
+from raftify.transport.protocol.handshake import sender_proof
+from raftify.wire.raft_service_pb2 import ProposeArgs
+from raftify.wire.report import Metrics, NodeReport, metrics_fields
+
+T = TypeVar("T")
+
+#: Each stream keeps one call waiting, and a connection may have only 500 calls. The rest stays free
+#: for the other calls of the client.
+MAX_STREAMS_PER_MEMBER: Final = 200
+
+
+@dataclass(slots=True, eq=False)
+class _OpenStream:
+    """One iteration of `RaftServiceClient.stream`."""
+
+    address: str
+    #: False while the program processes a message.
+    is_reading: bool = True
+    #: True after its member has failed `check_streams`.
+    is_behind: bool = False
+
+
+def create_client(
+    addr: str | Iterable[str] | None = None,
+    *,
+    timeout: float | None = None,
+    cluster_id: str = "",
+    secret: Secrets | None = None,
+    insecure: bool = False,
+    config: Config | None = None,
+    connect: Connect = connect_over_grpc,
+    source: random.Random | None = None,
+) -> RaftServiceClient:
+    """Create a client of the cluster to which the node at `addr` belongs.
+
+    The client finds the leader and the other members itself. Several addresses let it start while
+    some members are down. If it cannot reach the leader, another member forwards its calls. It
+    connects at the first call, so an unreachable address causes an error only then. Use the client
+    as an async context manager, or call `close()` at the end. The result can also be awaited, as in
+    raftify for Rust. That returns the same client.
+
+    Args:
+        addr: `host:port` of one or more members, as a list or as a string with commas. By default
+            from RAFTIFY_ADDRESS, in which the port 7171 can be omitted, as for `raftify-cli`.
+        timeout: default timeout of a call in seconds, including all retries. By default it is
+            `Config.proposal_timeout`, and for a change of the membership or of the leader
+            `Config.conf_change_request_timeout`.
+        cluster_id: reject nodes of other clusters; by default `Config.cluster_id`. If neither is
+            set, the first node that answers decides.
+        secret: the cluster's secret; by default from RAFTIFY_SECRET or RAFTIFY_SECRET_FILE.
+        insecure: ignore these two variables, to call a cluster without a secret.
+        config: a client uses `cluster_id`, `secret`, `tls`, `insecure`, `spread_reads`, the
+            timeouts of calls, and the sizes of messages. It accepts the settings for nodes, so that
+            a program can use one `Config` for both.
+        connect: opens a connection to a node; for tests.
+        source: random source of the retry delays; for tests.
+
+    Raises:
+        ConfigError: an argument is invalid.
+    """
+    if addr is None:
+        seeds = _addresses_from_environment()
+    else:
+        seeds = [Address.parse(each) for each in split_addresses("the cluster's address", addr)]
+    settings = with_arguments(config, secret, insecure=insecure)
+    if connect is connect_over_grpc:
+        settings = with_environment(settings)
+    if not callable(connect):
+        raise ConfigError(f"connect must be a function of an address, not {connect!r:.60}")
+    if source is not None and not isinstance(source, random.Random):
+        raise ConfigError(f"source must be a random.Random, not {source!r:.60}")
+    return RaftServiceClient(
+        EndpointTracker(seeds, settings, connect, _wanted_cluster(cluster_id, settings)),
+        timeout=checked_seconds(timeout, settings.proposal_timeout),
+        change_timeout=checked_seconds(timeout, settings.conf_change_request_timeout),
+        attempt_timeout=settings.request_timeout,
+        source=source if source is not None else random.Random(),
+        tls=settings.tls,
+        spread_reads=settings.spread_reads,
+    )
+
+
+def _addresses_from_environment() -> list[Address]:
+    """Return the addresses in RAFTIFY_ADDRESS. They mean the same as for `raftify-cli`."""
+    value = os.environ.get(ADDRESS_VARIABLE)
+    if not value:
+        raise ConfigError(
+            "the client has no address of a cluster: pass the 'host:port' of its members, or set "
+            f"{ADDRESS_VARIABLE}"
+        )
+    addresses = split_addresses(ADDRESS_VARIABLE, value)
+    try:
+        return [Address.parse(with_port(address)) for address in addresses]
+    except ConfigError as error:
+        raise ConfigError(f"{ADDRESS_VARIABLE}: {error}") from None
+
+
+def _wanted_cluster(argument: str, config: Config) -> str:
+    """Return the name of the cluster that the client must use, or "" for any name."""
+    text("cluster_id", argument)
+    if config.cluster_id == Config.cluster_id:
+        return argument
+    if argument not in ("", config.cluster_id):
+        raise ConfigError(
+            f"cluster_id is {argument!r}, but Config.cluster_id is {config.cluster_id!r}: remove "
+            "one of them"
+        )
+    return config.cluster_id
+
+
+class RaftServiceClient(MembershipChanges):
+    """A client of one cluster, created by `create_client`.
+
+    Its connections belong to one event loop at a time, so create a client for each thread. In the
+    next event loop, for example in the next call of `asyncio.run`, it connects again.
+
+    `MembershipChanges` has the calls that change the membership. They are the same as on a node.
+
+    Calls for the leader follow it when it changes. They are repeated until their deadline if the
+    request certainly had no effect, and raise:
+
+        ConfigError: an argument is invalid, or another thread uses the client. Nothing was sent.
+        NoLeader: no leader accepted the request before the deadline. The message says how each
+            address answered.
+        OutcomeUnknown: the request was sent and may or may not take effect. It is not repeated,
+            because it could take effect twice.
+        Rejected: the leader rejected the request.
+        TransportError: the client is closed, or all addresses belong to another cluster.
+
+    `timeout` is in seconds and covers the whole call. Cancelling a call ends the waiting, not the
+    request. Concurrent calls share one connection to each node.
+    """
+
+    def __init__(
+        self,
+        endpoints: EndpointTracker,
+        *,
+        timeout: float,
+        change_timeout: float,
+        attempt_timeout: float,
+        source: random.Random,
+        tls: TlsConfig | None = None,
+        spread_reads: bool = False,
+    ) -> None:
+        self._tls = tls
+        self._endpoints = endpoints
+        self._timeout = timeout
+        self._default_change_timeout = change_timeout
+        self._attempt_timeout = attempt_timeout
+        self._random = source
+        self._guard = CrashGuard(endpoints)
+        self._spread = SpreadReads(endpoints, source) if spread_reads else None
+        self._stale = StaleReads(endpoints, source)
+        #: The addresses at which a stream has failed. New streams avoid them until all have failed.
+        self._failed_streams: set[str] = set()
+        #: The open streams, as an ordered set.
+        self._streams: dict[_OpenStream, None] = {}
+
+    def __await__(self) -> Generator[object, None, Self]:
+        return self.__aenter__().__await__()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()
+
+    async def close(self) -> None:
+        """Close all connections. Pending calls fail. A second call has no effect."""
+        await self._endpoints.close()
+
+    def require_program(self, names: Sequence[str]) -> None:
+        """Use only nodes of one program. Call it before the first request.
+
+        Provisional: a minor release can change this method.
+
+        Another state machine could accept a request by mistake. So calls raise PeerRejected
+        if all addresses belong to other programs.
+
+        Args:
+            names: like `ServiceAttributes.program_names`. The first name of the client must be
+                among those of the node, or the first name of the node among those of the client.
+        """
+        self._endpoints.program_names = tuple(text("name", n) for n in as_list("names", names))
+
+    def lacks_isolation(self) -> bool:
+        """Return True if a member has reported `AbstractStateMachine.lacks_isolation`.
+
+        Provisional: a minor release can change this method.
+        """
+        return self._endpoints.lacks_isolation()
+
+    # -- proposals and reads ----------------------------------------------------------------
+
+    async def propose(
+        self, data: bytes | AbstractLogEntry | ProposeArgs, *, timeout: float | None = None
+    ) -> bytes:
+        """Replicate one entry; return the result of the state machine's `apply` on the leader.
+
+        After OutcomeUnknown, check the state before you propose the entry again, or use `session`.
+
+        Raises:
+            ConfigError: `data` is neither bytes nor an entry.
+            RejectEntry: `apply` rejected the entry.
+            ProposalTooLarge: the entry exceeds the leader's `Config.max_proposal_bytes`.
+        """
+        wanted = data if type(data) is bytes else payload(data)
+        return await self._on_leader(
+            lambda node, remaining: node.propose(wanted, timeout=remaining), timeout
+        )
+
+    @overload
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: Literal[False] = False,
+    ) -> list[bytes]: ...
+    @overload
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: bool,
+    ) -> list[bytes | RaftifyError]: ...
+    async def propose_many(
+        self,
+        data: Sequence[bytes | AbstractLogEntry],
+        *,
+        timeout: float | None = None,
+        return_exceptions: bool = False,
+    ) -> list[bytes] | list[bytes | RaftifyError]:
+        """Replicate many entries; return the result of each, in the order of `data`.
+
+        Args:
+            return_exceptions: return the error of a failed entry in the place of its result.
+
+        Raises:
+            ConfigError: an element is neither bytes nor an entry. Nothing was proposed.
+            RaftifyError: an error of `propose`, if all entries have failed with its class.
+            OutcomeUnknown: other failures. The entries are no transaction, so some of them can
+                have taken effect. The first error is the `__cause__`.
+        """
+        wanted = payloads(data)
+        check_bool("return_exceptions", return_exceptions)
+        limit = checked_seconds(timeout, self._timeout)
+        results = await asyncio.gather(
+            *(self.propose(entry, timeout=limit) for entry in wanted),
+            return_exceptions=True,
+        )
+        outcomes = [_result_or_error(result) for result in results]
+        return outcomes if return_exceptions else only_results(outcomes)
+
+    def session(self) -> Session:
+        """Return a new `Session`, whose `propose` retries after failures without duplicates."""
+        return Session(self.propose, self._timeout)
+
+    async def request(self, data: bytes, *, timeout: float | None = None) -> bytes:
+        """Send `data` to the leader's `Service`; return its result. `data` is not appended.
+
+        Provisional: a minor release can change this method.
+
+        It needs the role for `propose`, and is repeated in the same cases.
+
+        Raises:
+            UnsupportedCommand: the leader's program has no service.
+            RaftifyError: an error of the service, or one of those of `propose`.
+        """
+        wanted = data if type(data) is bytes else payload(data, "a request")
+        return await self._on_leader(
+            lambda node, remaining: node.request(wanted, timeout=remaining), timeout
+        )
+
+    def stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        """Iterate over the messages of `Service.stream` on any member. Read-only clients may do so.
+
+        Provisional: a minor release can change this method.
+
+        The member sends a message only when the iteration asks for it. It closes the stream if the
+        iteration does not ask for 30 s. Nothing is repeated: after an error, open a new stream with
+        `data` that says where to continue. That stream uses another member. A client has at most
+        200 streams on each member, so that its other calls do not wait for them.
+
+        Raises:
+            ConfigError: `data` is not bytes. It can have up to 250 KiB.
+            PeerUnreachable, DeadlineExceeded, NodeStopped, NoLeader, ProposalDropped, Overloaded:
+                during the iteration. This member cannot serve the stream now.
+            UnsupportedCommand: the member's program has no service.
+            RaftifyError: an error of the service.
+        """
+        return self._stream(payload(data, "the request of a stream"))
+
+    async def _stream(self, data: bytes) -> AsyncGenerator[bytes, None]:
+        endpoints, timeout = self._endpoints, self._attempt_timeout
+        started = endpoints.enter()
+        if endpoints.leader is None:
+            # The search finds the client's cluster and its members.
+            await endpoints.find_leader(PROBE_TIMEOUT)
+        # An address could belong to another program, also after it was that of a member.
+        rejection = endpoints.rejection_by_all(started)
+        if rejection and rejection.reason is ErrorReason.OTHER_PROGRAM:
+            raise rejection
+        if not endpoints.has_cluster():
+            raise rejection or NoLeader(f"found no member: {endpoints.describe_answers(started)}")
+        counts = Counter(stream.address for stream in self._streams)
+        addresses = [a for a in endpoints.addresses() if counts[a] < MAX_STREAMS_PER_MEMBER]
+        if not addresses:
+            raise Overloaded(
+                f"this client has {MAX_STREAMS_PER_MEMBER} streams or watches on each member: "
+                "share one between several readers, or use another client"
+            )
+        self._failed_streams.intersection_update(addresses)
+        if len(self._failed_streams) == len(addresses):
+            self._failed_streams.clear()
+        address = next(a for a in addresses if a not in self._failed_streams)
+        stream = _OpenStream(address)
+        self._streams[stream] = None
+        try:
+            part = await endpoints.node(address).read_stream("", data, timeout=timeout)
+            while part.stream_id:
+                if part.message is not None:
+                    stream.is_reading = False
+                    yield part.message
+                    stream.is_reading = True
+                if stream.is_behind:
+                    raise PeerUnreachable(f"{address} is behind the leader")
+                node = endpoints.node(address)
+                part = await node.read_stream(part.stream_id, b"", timeout=timeout)
+        except RaftifyError as error:
+            self._failed_streams.add(address)
+            if isinstance(error, DeadlineExceeded | PeerUnreachable | Overloaded):
+                # In a flood of unary calls, a search fails in the same way, but writes still work.
+                endpoints.mark_silent(address)
+            else:
+                endpoints.forget_leader(address)
+            raise
+        finally:
+            del self._streams[stream]
+
+    async def check_streams(self, query: bytes) -> None:
+        """Check that the members which serve this client's streams have caught up with the leader.
+
+        Provisional: a minor release can change this method.
+
+        A member that lags sends old messages, or none, without an error. So each such member must
+        answer the linearizable `query` from its state within `Config.request_timeout`. Otherwise
+        its streams fail with PeerUnreachable at their next step, and new streams avoid it.
+
+        Raises:
+            RaftifyError: a member did not answer. The other members were checked, too.
+        """
+        question = payload(query, "a query")
+        endpoints = self._endpoints
+        endpoints.enter()
+        # A stream that has failed a check stays open while its iteration pauses. It must not fail
+        # the later checks.
+        streams = [each for each in self._streams if each.is_reading or not each.is_behind]
+
+        async def check(address: str) -> RaftifyError | None:
+            try:
+                await endpoints.node(address).query(
+                    question, timeout=self._attempt_timeout, local=True
+                )
+            except Overloaded as error:  # this says nothing about the member's state
+                return error
+            except RaftifyError as error:
+                for stream in streams:
+                    stream.is_behind |= stream.address == address
+                return error
+            return None
+
+        addresses = sorted({stream.address for stream in streams})
+        for failure in await asyncio.gather(*map(check, addresses)):
+            if failure is not None:
+                raise failure
+
+    async def query(
+        self,
+        data: bytes,
+        *,
+        stale: bool = False,
+        timeout: float | None = None,
+        can_crash: bool = False,
+    ) -> bytes:
+        """Return the response of the leader's state machine to a query, without a log entry.
+
+        The read is linearizable: it sees all writes that were acknowledged before the call.
+        Concurrent reads share their messages and their read index. With `Config.spread_reads`,
+        another member can respond. Cancelling the call does not interrupt the query.
+
+        Args:
+            stale: let one member answer from its local state, which may be old. It is the first
+                one of the client's addresses that works and has data, or else another member.
+            can_crash: the query may freeze or end a member whose state machine `lacks_isolation`.
+                If such a member falls silent during the query, no other member gets it.
+                A minor release can change this argument.
+
+        Raises:
+            QueryFailed: the state machine has no `query`, or `query` raised an exception.
+            ProposalDropped: with `can_crash`, the member has fallen silent. Read again later.
+            PeerUnreachable: with `stale`, no member with a usable state answered within `timeout`.
+        """
+        question = data if type(data) is bytes else payload(data, "a query")
+        guard = None
+        if can_crash is not False and check_bool("can_crash", can_crash):
+            guard = self._guard
+        if stale is not False and check_bool("stale", stale):
+            return await self._stale.query(question, checked_seconds(timeout, self._timeout), guard)
+        if self._spread is not None:
+            seconds = checked_seconds(timeout, self._timeout)
+            return await self._spread.query(question, seconds, guard, self._query_leader)
+        return await self._query_leader(question, timeout, guard)
+
+    def _query_leader(
+        self, data: bytes, timeout: float | None, guard: CrashGuard | None
+    ) -> Awaitable[bytes]:
+        def attempt(node: RemoteNode, remaining: float) -> Awaitable[bytes]:
+            if guard is None:
+                return node.query(data, timeout=remaining)
+            return guard.query_leader(node, data, remaining)
+
+        return self._on_leader(attempt, timeout, repeatable=True)
+
+    async def read_index(self, *, timeout: float | None = None) -> int:
+        """Return the leader's commit index after a quorum has confirmed the leader.
+
+        A node that has applied this index has all earlier writes. To read the state, use `query`.
+        """
+        return await self._on_leader(
+            lambda node, remaining: node.read_index(timeout=remaining), timeout, repeatable=True
+        )
+
+    # -- membership; see also MembershipChanges ---------------------------------------------
+
+    def addresses(self) -> list[str]:
+        """Return the given and the learned addresses of the members, the presumed leader first."""
+        return self._endpoints.addresses()
+
+    async def get_peers(self, *, timeout: float | None = None) -> Peers:
+        """Return the members and their addresses, without their store ids.
+
+        Raises:
+            PeerUnreachable, PeerRejected: see `get_cluster_view`.
+        """
+        view = await self.get_cluster_view(timeout=timeout)
+        return Peers.from_membership(view.membership.peers.values())
+
+    async def get_cluster_view(self, *, timeout: float | None = None) -> ClusterView:
+        """Return the membership and the leader, from the leader if possible, else from any node.
+
+        Raises:
+            PeerUnreachable: no node answered.
+            PeerRejected: all nodes rejected this client, for example because they belong to another
+                cluster.
+        """
+        seconds = checked_seconds(timeout, self._timeout)
+        endpoints, backoff = self._endpoints, Backoff(self._random)
+        started, deadline = endpoints.enter(), Deadline(seconds)
+        # The response of a node that does not belong to a cluster yet.
+        new_node: ClusterView | None = None
+        while deadline.remaining():
+            if endpoints.leader is None:
+                await endpoints.find_leader(deadline.remaining())
+            for address in endpoints.addresses():
+                view = await endpoints.ask(address, min(deadline.remaining(), PROBE_TIMEOUT))
+                # A slow node misses this short timeout, but may have answered the search.
+                view = view or endpoints.view_since(address, started)
+                if view is not None and view.membership.peers:
+                    return view
+                new_node = view or new_node
+            # The next round begins with a search, which also finds a recovered cluster.
+            endpoints.forget_leader(endpoints.leader_address)
+            if new_node is not None:
+                return new_node
+            rejection = endpoints.rejection_by_all(started)
+            if rejection is not None:
+                raise rejection
+            await asyncio.sleep(min(backoff.next_delay(), deadline.remaining()))
+        raise PeerUnreachable(
+            f"no node answered within {seconds:g} s: {endpoints.describe_answers(started)}"
+        )
+
+    async def set_peers(
+        self, peers: Iterable[Peer] | Mapping[int, str] | Peers, *, timeout: float | None = None
+    ) -> None:
+        """Change the addresses of members in the replicated membership.
+
+        Raises:
+            ConfigError: one of the ids is not a member.
+            ConfChangeRejected: an address occurs twice, or an active member keeps it.
+        """
+        if isinstance(peers, Mapping):
+            moved = [
+                known if isinstance(known, Peer) else Peer(node_id, known)
+                for node_id, known in peers.items()
+            ]
+        else:
+            moved = cast("list[Peer]", as_list("peers", peers))
+        for peer in moved:
+            check_peer(peer)
+        await self._on_leader(
+            lambda node, remaining: node.set_peers(moved, timeout=remaining),
+            self._change_timeout(timeout),
+        )
+
+    async def request_id(
+        self, raft_addr: str, *, identity: str = "", timeout: float | None = None
+    ) -> ClusterJoinTicket:
+        """Reserve an id for a new node that will listen on `raft_addr`.
+
+        The same `identity` (by default the address) always gets the same id. A repeated call needs
+        no leader; see `Raft.request_id`.
+
+        Raises:
+            JoinRejected: a member already has this address.
+        """
+        address = reachable_address("raft_addr", raft_addr)
+        text("identity", identity)
+        seconds = self._change_timeout(timeout)
+        earlier = EarlierEffect()
+
+        async def request(node: RemoteNode, remaining: float) -> ClusterJoinTicket:
+            try:
+                return await node.request_id(address, identity, timeout=remaining)
+            except (OutcomeUnknown, NodeStopped):
+                earlier.done = "an earlier attempt may have reserved an id"
+                raise
+
+        with earlier:
+            call = self._call(self._endpoints.enter(), seconds, repeatable=True)
+            return await call.run(request, ask_members=True)
+
+    async def transfer_leader(
+        self, node_id: int | None = None, *, timeout: float | None = None
+    ) -> int:
+        """Transfer leadership to the voter `node_id`; return the id of the new leader.
+
+        Args:
+            node_id: by default a healthy voter that has caught up.
+
+        Raises:
+            ConfChangeRejected: the node is not a voter, or no other voter is active.
+            OutcomeUnknown: the node did not become leader in time; see `Raft.transfer_leader`.
+        """
+        if node_id is not None:
+            check_node_id(node_id)
+
+        async def transfer(node: RemoteNode, remaining: float) -> int:
+            return await node.transfer_leader(node_id or INVALID_ID, timeout=remaining)
+
+        leader_id = await self._on_leader(transfer, self._change_timeout(timeout))
+        self._endpoints.follow(self._endpoints.address_of(leader_id))
+        return leader_id
+
+    # -- one node: the one at the client's first address. These calls are not repeated. -------
+
+    async def initialize(
+        self, members: Mapping[int, str] | Peers, *, timeout: float | None = None
+    ) -> Membership:
+        """Create a cluster of `members`, starting at the node at the client's first address.
+
+        The node must be one of the future voters. Repeating the call with the same members is safe;
+        see `Raft.initialize`.
+
+        Raises:
+            ConfigError: `members` is invalid, or has that node at another address or as a learner.
+            ConfChangeRejected: the node already has a cluster or a log.
+            JoinRejected: the node has requested to join another cluster.
+            PeerUnreachable: the node did not answer. Nothing was done.
+        """
+        wanted = first_members(members)
+        return await self._on_node(
+            lambda node, remaining: node.initialize(wanted, timeout=remaining),
+            self._change_timeout(timeout),
+        )
+
+    async def metrics(self, *, timeout: float | None = None) -> Metrics:
+        """Return the metrics of the node at the client's first address.
+
+        Raises:
+            PeerUnreachable, MalformedMessage: see `inspect`.
+        """
+        return Metrics(**metrics_fields(await self.inspect(timeout=timeout)))
+
+    async def inspect(self, *, timeout: float | None = None) -> NodeReport:
+        """Return the report of the node at the client's first address.
+
+        It has no `last_entries`, because any client may make this call.
+
+        Raises:
+            PeerUnreachable: the node did not answer.
+            MalformedMessage: the response is not a valid report.
+        """
+        return await self._on_node(lambda node, remaining: node.inspect(timeout=remaining), timeout)
+
+    async def read_state(self, *, timeout: float | None = None) -> bytes:
+        """Return the encoded state machine of the node at the client's first address.
+
+        The bytes are those of `encode`; `MyStateMachine.decode` reads them. The state contains the
+        entries that this node has applied, so it may be old. For current data use `query`.
+
+        Raises:
+            QueryFailed: `encode` raised an exception, or the state exceeds
+                `Config.max_grpc_message_bytes`.
+        """
+        return await self._on_node(
+            lambda node, remaining: node.read_state(timeout=remaining), timeout
+        )
+
+    async def make_snapshot(self, *, timeout: float | None = None) -> int:
+        """Take a snapshot on the node at the client's first address; return its log index."""
+        return await self._on_node(
+            lambda node, remaining: node.make_snapshot(timeout=remaining), timeout
+        )
+
+    async def send_message(
+        self, message: Message, *, store_id: str, timeout: float | None = None
+    ) -> None:
+        """Send a Raft message to the node at the client's first address. For tools and tests.
+
+        Args:
+            store_id: of the member in `message.from_`. With TLS, the client also needs the
+                certificate of that member.
+            timeout: seconds.
+
+        Raises:
+            PeerRejected, PermissionDenied: the client has not proved that it is this member.
+        """
+        wanted, endpoints = checked_message(message), self._endpoints
+        check_name("store_id", store_id)
+        proof = sender_proof(store_id, wanted.from_, wanted.to)
+        caller = Handshake("", wanted.from_, wanted.to, sender_proof=proof)
+
+        async def send(_node: NodeApi, remaining: float) -> None:
+            node = endpoints.connect_as_member(endpoints.seeds[0], caller)
+            try:
+                await node.send_message(wanted, timeout=remaining)
+            finally:
+                await node.close()
+
+        await self._on_node(send, timeout)
+
+    # -- requests ---------------------------------------------------------------------------
+
+    async def _on_node(self, operation: NodeRequest[T], timeout: float | None) -> T:
+        """Send one request to the node at the client's first address, without a repetition."""
+        seconds = checked_seconds(timeout, self._timeout)
+        endpoints, address = self._endpoints, self._endpoints.seeds[0]
+        deadline = endpoints.enter() + seconds
+        if not endpoints.has_cluster():
+            # The first node that answers decides to which cluster the client belongs.
+            await endpoints.ask(address, seconds)
+        remaining = max(deadline - asyncio.get_running_loop().time(), 0.001)
+        try:
+            with naming_timeout(seconds):
+                return await operation(endpoints.node(address), remaining)
+        except PeerRejected:
+            # If the cluster was recovered, the search lets the next call use the recovered one.
+            endpoints.forget_leader(address)
+            await endpoints.find_leader(remaining)
+            raise
+
+    async def _on_leader(
+        self, operation: NodeRequest[T], timeout: float | None, *, repeatable: bool = False
+    ) -> T:
+        """Send a request to the leader. `LeaderCall` has the rules for repetitions."""
+        seconds = checked_seconds(timeout, self._timeout)
+        endpoints = self._endpoints
+        started = endpoints.enter()
+        leader, address = endpoints.leader, endpoints.leader_address
+        if leader is None:
+            return await self._call(started, seconds, repeatable=repeatable).run(operation)
+        # Optimized: the first attempt needs no `LeaderCall`.
+        calls = endpoints.begin_call()
+        try:
+            result = await operation(leader, seconds)
+        except RaftifyError as error:
+            failure = error
+        else:
+            endpoints.confirm_leader(leader)
+            return result
+        finally:
+            calls.ended += 1
+        call = self._call(started, seconds, repeatable=repeatable)
+        await call.handle_error(failure, address)
+        return await call.run(operation)
+
+    def _call(self, started: float, seconds: float, *, repeatable: bool = False) -> LeaderCall:
+        return LeaderCall(
+            self._endpoints,
+            self._random,
+            timeout=seconds,
+            started=started,
+            repeatable=repeatable,
+        )
+
+    async def _ask_leader(
+        self,
+        request: Callable[[NodeApi, float], Awaitable[T]],
+        *,
+        timeout: float,
+        what: str,
+        repeatable: bool = False,
+    ) -> T:
+        try:
+            result = await self._on_leader(request, timeout, repeatable=repeatable)
+        except DeadlineExceeded as error:
+            if not repeatable:
+                raise
+            # After its repetitions, `LeaderCall` says only "no response". Name the request.
+            named = DeadlineExceeded(f"{what}: {without_timeout(error)}")
+            raise name_timeout(named, timeout) from error
+        if isinstance(result, Membership):
+            self._endpoints.learn_membership(result)
+        return result
+
+    def _change_timeout(self, timeout: float | None) -> float:
+        return checked_seconds(timeout, self._default_change_timeout)
+
+
+def _result_or_error(result: bytes | BaseException) -> bytes | RaftifyError:
+    """Return `result`; raise it if it is an exception of another kind, such as a cancellation."""
+    if isinstance(result, BaseException) and not isinstance(result, RaftifyError):
+        raise result
+    return result

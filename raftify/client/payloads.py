@@ -1,0 +1,84 @@
+"""Checks the data that a program passes to `Raft` or to the client, before anything is sent.
+
+`payload` returns the bytes of a proposal, a query or a request. It accepts bytes, a `bytearray`, a
+`memoryview`, or an `AbstractLogEntry`, which it encodes. `message` checks that a Raft `Message` can
+be serialized. A wrong type raises ConfigError. The size of a payload is not checked here.
+
+`only_results` turns the errors of single entries into the error of `propose_many`.
+"""
+
+from __future__ import annotations
+
+from typing import cast
+
+from raftify.core.types import Message, MessageType
+from raftify.errors import ConfigError, LocalApplyPending, OutcomeUnknown, RaftifyError
+from raftify.errors.arguments import as_list, short_repr
+from raftify.state_machine import AbstractLogEntry
+from raftify.wire import codec
+from raftify.wire.raft_service_pb2 import ProposeArgs
+
+
+def payload(data: object, what: str = "a proposal") -> bytes:
+    """Return the bytes of a proposal or query. Exceptions of an entry's `encode` are not caught.
+
+    Raises:
+        ConfigError: `data` is neither bytes nor an `AbstractLogEntry`.
+    """
+    if type(data) is bytes:
+        return data
+    if isinstance(data, ProposeArgs):  # as in raftify for Rust
+        if data.timeout_ms:
+            raise ConfigError("timeout_ms is only for the generated stub: pass `timeout` instead")
+        return data.msg
+    encoded: object = data.encode() if isinstance(data, AbstractLogEntry) else data
+    if isinstance(encoded, bytes | bytearray | memoryview):
+        return bytes(encoded)
+    if encoded is not data:
+        raise ConfigError(
+            f"{type(data).__name__}.encode must return bytes, not {type(encoded).__name__}"
+        )
+    raise ConfigError(
+        f"{what} must be bytes or an AbstractLogEntry, not {type(data).__name__}: encode it first"
+    )
+
+
+def message(value: object) -> Message:
+    """Return `value`; raise ConfigError if it is not a valid `Message`."""
+    if not isinstance(value, Message):
+        raise ConfigError(f"expected a Message, not {type(value).__name__}")
+    msg_type: object = value.msg_type
+    if not isinstance(msg_type, MessageType):
+        raise ConfigError(f"msg_type must be a MessageType, not {short_repr(msg_type)}")
+    try:
+        codec.message_to_wire(value).SerializeToString()
+    except (TypeError, ValueError, AttributeError) as error:
+        raise ConfigError(f"the Message has a field of an invalid type or size: {error}") from error
+    return value
+
+
+def payloads(data: object) -> list[bytes]:
+    """Return the bytes of several proposals; see `payload`."""
+    return [item if type(item) is bytes else payload(item) for item in as_list("data", data)]
+
+
+def only_results(outcomes: list[bytes | RaftifyError]) -> list[bytes]:
+    """Return the results of several proposals, or raise an error that is true for all of them.
+
+    The error of one entry can be wrong for the call. After `Rejected`, a program may repeat the
+    call, and would then apply the successful entries twice.
+    """
+    errors = [outcome for outcome in outcomes if isinstance(outcome, RaftifyError)]
+    if not errors:
+        return cast("list[bytes]", outcomes)
+    first = errors[0]
+    is_common = all(type(outcome) is type(first) for outcome in outcomes)
+    if is_common and isinstance(first, LocalApplyPending):
+        raise LocalApplyPending(str(first), result=[vars(error)["result"] for error in errors])
+    if is_common:
+        raise first
+    raise OutcomeUnknown(
+        f"{len(errors)} of {len(outcomes)} entries have failed, and the others have taken effect. "
+        "Pass return_exceptions=True to get the outcome of each entry. The first failure is that "
+        f"of data[{outcomes.index(first)}], {type(first).__name__}: {first}"
+    ) from first

@@ -1,0 +1,272 @@
+"""`Session`: proposals that are repeated after failures, but are applied at most once.
+
+If a response is lost, the caller cannot know whether its entry was applied. A plain repetition
+could apply it twice. So a session gives each request a number, and repeats the request with the
+same number. The cluster stores the result for each number, and answers a repetition with that
+result (thesis section 6.3). This module is the caller's side; `raftify.sessions` is the side
+of the cluster.
+
+Each request also has the lowest number whose call has not ended. The cluster deletes the results
+below it. For example, the calls 5, 6 and 7 are pending, and 6 ends first. Request 8 still names 5.
+When 5 has ended, too, request 9 names 7, and the cluster deletes the results of 5 and 6.
+
+The first call registers the session, and the cluster chooses its id. If the cluster has forgotten
+an idle session, the next call registers a new one. A session can also send its requests to a
+`Service` instead of the log; that service then stores the results.
+
+A session repeats a request only after an unknown outcome. Another error of the first attempt, such
+as NoLeader, goes to the caller. The function that sends an attempt finds the leader.
+
+Invariants:
+
+- All repetitions of a request have the same bytes. A request moves to a new session only if its
+  first attempt was refused with SessionExpired, and so had no effect.
+- After an attempt with an unknown outcome, a rejection of a later attempt does not end the call,
+  because the earlier attempt may have had an effect. RejectEntry does: it is the request's result.
+- The repetitions end without a result at the deadline, after `max_attempts`, after a
+  TransportError, or if the cluster reports that the session or the result no longer exists. The
+  error is then an OutcomeUnknown.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from raftify.callers import REQUEST, SESSION_PREFIX
+from raftify.client.payloads import payload
+from raftify.concurrency.fork import FORK_HINT, forbid_after_fork
+from raftify.errors import (
+    ConfigError,
+    DeadlineExceeded,
+    LocalApplyPending,
+    NoLeader,
+    OutcomeUnknown,
+    RaftifyError,
+    Rejected,
+    RejectEntry,
+    SessionExpired,
+    TransportError,
+    Upgrading,
+)
+from raftify.errors.arguments import seconds
+from raftify.errors.debuggers import has_debugged_within
+from raftify.errors.reasons import ErrorReason
+from raftify.errors.timeouts import has_used_timeout, name_timeout, without_timeout
+from raftify.sessions import OPEN_ENTRY
+from raftify.state_machine import AbstractLogEntry
+
+#: Seconds before the first repetition of a request. The delay doubles up to `_MAX_DELAY`.
+_FIRST_DELAY: Final = 0.01
+_MAX_DELAY: Final = 0.5
+_NOT_SENT: Final = (
+    "the call had no effect, because no leader has registered this caller before the deadline"
+)
+
+
+class Session:
+    """Proposes entries exactly once. `Raft.session` and `RaftServiceClient.session` create it.
+
+    Keep one session, and use it for any number of concurrent calls. It registers at the cluster
+    with its first call. It needs no `close`: the cluster forgets it after ten minutes without a
+    call, and the next call registers it again. With TLS, only callers with the same name in their
+    certificate can use it.
+
+    A `Service` can keep its own sessions: its callers create `Session(raft.extension.request,
+    timeout)`, and it reads their requests with `split_request`. It must check that a session
+    belongs to `Caller.owner`.
+
+    Args:
+        propose: sends one attempt, and takes a `timeout`.
+        timeout: default seconds for all attempts of a call.
+        max_attempts: a call ends after this many attempts with an unknown outcome; 0 for no limit.
+            Set it if a request can stop the leader, so that it does not stop each next leader, too.
+            A function is called after the first such attempt, and returns the number.
+        find_leader: is awaited with a `timeout` before each repetition, for example `read_index`.
+            Set it with `max_attempts`. Otherwise all attempts could go to the same failed leader.
+        waits_for_debugger: a call continues after its timeout while a debugger is active in this
+            process, and `find_leader` succeeds. The debugger may have stopped in the request.
+    """
+
+    def __init__(
+        self,
+        propose: Callable[..., Awaitable[bytes]],
+        timeout: float,
+        *,
+        max_attempts: int | Callable[[], int] = 0,
+        find_leader: Callable[..., Awaitable[object]] | None = None,
+        waits_for_debugger: bool = False,
+    ) -> None:
+        self._propose = propose
+        self._timeout = timeout
+        self._max_attempts = max_attempts
+        self._find_leader = find_leader
+        self._waits_for_debugger = waits_for_debugger
+        #: The id from the cluster, or 0 while the session is not registered.
+        self._id = 0
+        #: Exists while one call registers the session. The other calls wait for it, and share
+        #: its Upgrading. With an attempt for each of them, the last ones would time out.
+        self._opening: asyncio.Future[Upgrading | None] | None = None
+        self._next_number = self._lowest_pending = 0
+        #: The numbers above `_lowest_pending` whose calls have ended.
+        self._finished: set[int] = set()
+
+    async def propose(
+        self, data: bytes | AbstractLogEntry, *, timeout: float | None = None
+    ) -> bytes:
+        """Replicate one entry; return the result of the state machine's `apply`.
+
+        If the leader fails or a response is lost, the call repeats the entry until its deadline.
+        The state machine receives it once, and the call returns that result. A new call is a new
+        request. A cancelled request may still take effect.
+
+        Args:
+            timeout: seconds for all attempts; by default that of the node's or client's `propose`.
+
+        Raises:
+            DeadlineExceeded: no result within `timeout`. The entry is applied once or never.
+            SessionExpired: the session expired before the entry could be repeated. The first
+                attempt may have taken effect.
+            OutcomeUnknown: also if the entry was applied, but the response was lost, and the
+                result was too large to be stored. The message then says that the request has run.
+            RaftifyError: as for `Raft.propose`. After `Rejected`, no attempt had an effect.
+        """
+        wanted = data if type(data) is bytes else payload(data)
+        limit = seconds(timeout, self._timeout)
+        deadline = asyncio.get_running_loop().time() + limit
+        number = self._next_number
+        self._next_number = number + 1
+        try:
+            while True:
+                if not self._id:
+                    await self._open(deadline)
+                    timeout = _time_left(deadline)
+                session_id = self._id
+                entry = (
+                    REQUEST.pack(SESSION_PREFIX, session_id, number, self._lowest_pending) + wanted
+                )
+                try:
+                    return await self._propose(entry, timeout=timeout)
+                except SessionExpired:
+                    # This was the only attempt, so a new session can make the request.
+                    if self._id == session_id:
+                        self._id = 0
+                    timeout = _time_left(deadline)
+                except OutcomeUnknown as error:
+                    return await self._repeat_request(entry, deadline, error, limit)
+        except (DeadlineExceeded, NoLeader) as error:
+            name_timeout(error, limit)
+            raise
+        finally:
+            # The caller no longer needs the result, also after an error or a cancellation.
+            if number == self._lowest_pending:
+                while (number := number + 1) in self._finished:
+                    self._finished.remove(number)
+                self._lowest_pending = number
+            else:
+                self._finished.add(number)
+
+    async def _repeat_request(
+        self, entry: bytes, deadline: float, last_error: Exception, timeout: float
+    ) -> bytes:
+        """Like `_repeat`. For a debugger, the deadline can move by further `timeout` seconds."""
+        attempts = self._max_attempts() if callable(self._max_attempts) else self._max_attempts
+        while True:
+            try:
+                return await self._repeat(entry, deadline, last_error, attempts)
+            except DeadlineExceeded:
+                if not (self._waits_for_debugger and has_debugged_within(timeout)):
+                    raise
+                deadline = asyncio.get_running_loop().time() + timeout
+                if not await self._has_leader(deadline):
+                    raise
+
+    async def _repeat(
+        self, entry: bytes, deadline: float, last_error: Exception, max_attempts: int = 0
+    ) -> bytes:
+        """Repeat an entry whose first attempt ended with `last_error`, an unknown outcome."""
+        delay = _FIRST_DELAY
+        attempts = 1  # only those with an unknown outcome count
+        while (left := _time_left(deadline)) > delay and not has_used_timeout(last_error, left):
+            if attempts == max_attempts:
+                raise OutcomeUnknown(
+                    f"no result after {attempts} attempts; the request takes effect once or "
+                    f"never: {last_error}"
+                ) from last_error
+            await asyncio.sleep(delay)
+            delay = min(2 * delay, _MAX_DELAY)
+            if not await self._has_leader(deadline):
+                continue
+            try:
+                return await self._propose(entry, timeout=_time_left(deadline))
+            except (RejectEntry, SessionExpired):
+                raise
+            except (OutcomeUnknown, Rejected) as error:
+                if error.reason is ErrorReason.RESULT_DROPPED:
+                    raise  # each further attempt would get this answer, too
+                last_error = error  # a rejection says nothing about the earlier attempts
+                attempts += isinstance(error, OutcomeUnknown)
+            except TransportError as error:
+                raise OutcomeUnknown(
+                    f"the request cannot be repeated, and may still take effect: {error}"
+                ) from error
+        raise DeadlineExceeded(
+            "no result before the deadline; the request takes effect once or never: "
+            + without_timeout(last_error)
+        ) from last_error
+
+    async def _has_leader(self, deadline: float) -> bool:
+        """Return False if `find_leader` finds no working leader, so an attempt would be wasted."""
+        if self._find_leader is not None:
+            try:
+                await self._find_leader(timeout=_time_left(deadline))
+            except (NoLeader, OutcomeUnknown):
+                return False
+            except RaftifyError:
+                pass  # the attempt reports a permanent error, with the right outcome
+        return True
+
+    async def _open(self, deadline: float) -> None:
+        """Register this session. Concurrent calls wait for the first one."""
+        while self._opening is not None:
+            done, _ = await asyncio.wait([self._opening], timeout=_time_left(deadline))
+            if not done:
+                raise NoLeader(f"{_NOT_SENT}. `raftify-cli status` shows the cause")
+            if refusal := done.pop().result():
+                raise copy.copy(refusal)
+        if self._id:
+            return
+        self._opening = asyncio.get_running_loop().create_future()
+        refusal = None
+        try:
+            self._id = int.from_bytes(await self._register(deadline))
+            # After a fork, both processes would use the same numbers, and get each other's results.
+            forbid_after_fork(self, ConfigError(f"this session cannot be used: {FORK_HINT}"))
+        except Upgrading as error:
+            refusal = error
+            raise
+        except (OutcomeUnknown, LocalApplyPending) as error:
+            if isinstance(error.__cause__, Upgrading):  # the answer to the last repetition
+                raise error.__cause__ from None
+            # The message of LocalApplyPending would say that the call was successful.
+            cause = error.__cause__ if isinstance(error, LocalApplyPending) else None
+            raise NoLeader(
+                f"{_NOT_SENT}. The registration changes no data, and has ended with: "
+                + without_timeout(cause or error)
+            ) from error
+        finally:
+            self._opening.set_result(refusal)
+            self._opening = None
+
+    async def _register(self, deadline: float) -> bytes:
+        """Return the id of a new session. A repetition can create a second one, which expires."""
+        try:
+            return await self._propose(OPEN_ENTRY, timeout=_time_left(deadline))
+        except OutcomeUnknown as error:
+            return await self._repeat(OPEN_ENTRY, deadline, error)
+
+
+def _time_left(deadline: float) -> float:
+    return max(deadline - asyncio.get_running_loop().time(), 0.001)

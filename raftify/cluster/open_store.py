@@ -1,0 +1,348 @@
+"""Prepares the storage before a node starts: it resumes, creates a cluster, or waits for one.
+
+A node that starts with the wrong data can lose acknowledged writes. Example: node 2 votes in term
+5, and an operator then replaces its directory by yesterday's backup. Node 2 has forgotten its vote,
+and could vote for a second leader in term 5. This module makes the checks that need only the disk
+and the settings. The storage itself recognizes copied files, but not a copy of a whole volume; see
+`storage/records/origin.py`. `ClusterBootstrap` makes the decisions that need other nodes.
+
+`open_data_directory` is the first step of `Raft.open`. It *sets aside* a copied or restored log:
+the data moves into a subdirectory, and the node continues as a new one. It can then join a cluster,
+but cannot create one. A log that records the removal of its node is set aside with `rejoin`, and
+raises NodeRemoved without it.
+
+`prepare_store` runs at every start. It refuses a copied storage, one of another node or cluster,
+and settings that would have no effect. A storage with a log is resumed; with
+`Config.bootstrap_from_snapshot`, it is refused. A new storage gets a random store id, which
+identifies this directory to the cluster. It also gets a first log if a node of `Raft.bootstrap`
+creates a cluster alone, with or without a snapshot. A node of `Raft.open` gets its first log only
+when it runs.
+
+Smaller functions open LMDB or RocksDB by name, derive the `ClusterSettings` for `Raft.bootstrap`,
+and decide whether a node campaigns at once at its start.
+
+Invariants:
+
+- No data is deleted here, and an existing log is never replaced.
+- In a directory with a log that was set aside, `prepare_store` creates a cluster only from a
+  snapshot.
+- A storage is used by one node of this process at a time (`claim_storage`).
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+import uuid
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+from weakref import WeakSet
+
+from raftify.cluster.discovery import ClusterSettings
+from raftify.cluster.first_membership import check_initial_member, first_membership
+from raftify.cluster.restore import restore_snapshot
+from raftify.config import Config
+from raftify.config.config import has_default_path, initial_peers_of
+from raftify.core.types import INVALID_ID, INVALID_INDEX, HardState
+from raftify.errors import (
+    ConfigError,
+    NodeRemoved,
+    StorageError,
+    StorageIdentityMismatch,
+    StorageLocked,
+)
+from raftify.node.snapshots import open_archive
+from raftify.node.state import NodeState
+from raftify.peers import Address, InitialRole, Membership, Peer, ReservedId, label_of
+from raftify.storage.interface import StableStorage, StoreIdentity
+from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.records.directory import has_log_set_aside
+from raftify.storage.records.store import RecordStorage
+
+#: The storages that nodes of this process use.
+_claimed: WeakSet[StableStorage] = WeakSet()
+
+
+def claim_storage(storage: StableStorage) -> None:
+    """Reserve `storage` for one node of this process, until `release_storage`.
+
+    Raises:
+        StorageLocked: another node uses it.
+    """
+    if storage in _claimed:
+        raise StorageLocked(
+            "another node in this process uses this storage: give each node its own storage, and "
+            "call `quit` on the first node before you start a second one with the same storage"
+        )
+    _claimed.add(storage)
+
+
+def release_storage(storage: StableStorage) -> None:
+    """Allow other nodes to use `storage`, which the node has closed."""
+    _claimed.discard(storage)
+
+
+def prepare_store(
+    storage: StableStorage,
+    *,
+    node_id: int,
+    address: Address,
+    config: Config,
+    logger: logging.Logger,
+    make_store_id: Callable[[], str] = lambda: uuid.uuid4().hex,
+    wall_clock: Callable[[], float] = time.time,
+) -> None:
+    """Initialize a new storage for this node, or check that an existing one belongs to it.
+
+    A storage with a log is resumed. A new one is initialized according to the arguments:
+
+    - `node_id` is 0: the node finds or creates its cluster when it runs (`Raft.open`).
+    - `node_id` is a `ReservedId`: the node waits for a cluster.
+    - `config.initial_peers`: the node creates this static cluster together with the other members,
+      when all of them run and are new.
+    - `config.bootstrap_from_snapshot`: the node creates a cluster with the state in a snapshot.
+    - Otherwise the node creates a cluster with one member.
+
+    Raises:
+        StorageIdentityMismatch: the storage belongs to another node or cluster.
+        ConfigError: `initial_peers` does not contain this node at this address, or
+            `bootstrap_from_snapshot` is set and the storage has a log, or a setting has no effect.
+        StorageError: the storage or the log archive cannot be opened, or the storage was copied or
+            restored from a backup.
+    """
+    _check_settings_have_effect(storage, node_id, config)
+    _check_not_copied(storage)
+    owner = storage.identity()
+    if owner is not None:
+        _check_identity(owner, node_id or owner.node_id, config)
+    store_id = make_store_id() if owner is None else owner.store_id
+    identity = StoreIdentity(config.cluster_id, node_id, store_id)
+    if config.bootstrap_from_snapshot is not None:
+        restore_snapshot(storage, identity, address, config, logger, wall_clock())
+    elif owner is None or (node_id == INVALID_ID and _has_no_log_and_no_vote(storage)):
+        # A node of `Raft.open` that stopped before it received a log looks for a cluster again.
+        membership = _initial_membership(node_id, address, config, store_id)
+        if membership.peers:
+            _check_is_no_earlier_member(storage)
+        storage.initialize(identity, membership)
+        if membership.peers:
+            logger.info("node %d bootstraps a cluster of one", node_id)
+        elif node_id:
+            logger.info("node %d initialized an empty log; waiting for its cluster", node_id)
+        else:
+            logger.info("the data directory is new: looking for the cluster")
+    else:
+        label = label_of(storage.membership(), owner.node_id)
+        logger.info("%s resumes at index %d", label, storage.last_index())
+        _warn_of_unused_peers(storage.membership(), config, logger)
+    if config.archive_compacted_logs:
+        # Report a problem now instead of at the first compaction, possibly weeks later.
+        open_archive(config, storage)
+
+
+def _check_settings_have_effect(storage: StableStorage, node_id: int, config: Config) -> None:
+    """Raise ConfigError for a setting that this way to start a node would ignore."""
+    if config.raft_config.id not in (INVALID_ID, node_id):
+        raise ConfigError(
+            "raft_config.id has no effect, so remove it: a node has the id that was passed to "
+            "Raft.bootstrap, or that its cluster has assigned"
+        )
+    if config.learner and node_id != INVALID_ID:
+        raise ConfigError("learner has no effect with Raft.bootstrap: use Raft.open or add_learner")
+    if not config.archive_compacted_logs and not has_default_path(config, "compacted_log_dir"):
+        raise ConfigError(
+            "compacted_log_dir has no effect without the archive: set archive_compacted_logs, or "
+            "remove the directory from the settings"
+        )
+    has_threshold = config.compacted_log_size_threshold != Config.compacted_log_size_threshold
+    if has_threshold and not config.archive_compacted_logs:
+        raise ConfigError(
+            "compacted_log_size_threshold has no effect without the archive: set "
+            "archive_compacted_logs, or remove the threshold from the settings"
+        )
+    if not isinstance(storage, RecordStorage):
+        return
+    for name in ("lmdb_map_size", "entry_cache_bytes"):
+        if getattr(config, name) not in (getattr(Config, name), getattr(storage.config, name)):
+            raise ConfigError(
+                f"{name} has no effect, because the storage was opened without it: pass the same "
+                f"Config to {type(storage).__name__}.create"
+            )
+
+
+def _has_no_log_and_no_vote(storage: StableStorage) -> bool:
+    has_no_log = storage.last_index() == INVALID_INDEX
+    return has_no_log and storage.initial_state().hard_state == HardState()
+
+
+def bootstrap_settings(node_id: int, config: Config) -> ClusterSettings:
+    """Return how a node of `Raft.bootstrap` finds its cluster: only with `initial_peers`."""
+    peers = initial_peers_of(config)
+    if peers is None or isinstance(node_id, ReservedId):
+        return ClusterSettings()
+    addresses = tuple(peer.address for peer in peers.values())
+    return ClusterSettings(addresses, can_create=True, initial_peers=peers)
+
+
+def _warn_of_unused_peers(membership: Membership, config: Config, logger: logging.Logger) -> None:
+    """Log a warning if `initial_peers` was changed after the cluster was created."""
+    peers, members = config.initial_peers, membership.member_ids()
+    if peers is not None and members and not {*peers} <= members:
+        logger.warning(
+            "Config.initial_peers contains the nodes %s, but the cluster has the members %s. The "
+            "setting has no effect on an existing cluster: add and remove nodes with change_config",
+            list(peers), sorted(members),
+        )  # fmt: skip
+
+
+def open_backend(name: str, path: Path, config: Config | None = None) -> RecordStorage:
+    """Open the log in `path` with "lmdb" or "rocksdb". Raises ConfigError and StorageError."""
+    if name == "lmdb":
+        return LmdbStorage.create(path, config)
+    if name != "rocksdb":
+        raise ConfigError(f"backend must be 'lmdb' or 'rocksdb', not {name!r:.60}")
+    if config is not None and config.lmdb_map_size != Config.lmdb_map_size:
+        raise ConfigError("lmdb_map_size has no effect with RocksDB, which can use the whole disk")
+    try:
+        from raftify.storage.rocksdb import RocksDbStorage  # noqa: PLC0415 - optional extra
+    except ImportError as error:
+        raise ConfigError(str(error)) from error
+    return RocksDbStorage.create(path, config)
+
+
+def open_data_directory(
+    open_storage: Callable[[], StableStorage],
+    set_aside: Callable[[], None],
+    *,
+    config: Config,
+    logger: logging.Logger,
+    rejoin: bool = False,
+) -> StableStorage:
+    """Return the storage for `Raft.open`: the existing one if the node may use it, or a new one.
+
+    Args:
+        set_aside: keeps the data in another place, so that `open_storage` creates a new storage.
+            Called for a copied storage, and with `rejoin` for that of a removed node.
+
+    Raises:
+        CommittedLogConflict: the data would be set aside, but can have the only copy of writes.
+        ConfigError: a setting has no effect with `Raft.open`.
+        NodeRemoved: the node was removed from the cluster, and `rejoin` is False.
+        StorageError: the storage cannot be opened.
+    """
+    for setting in ("initial_peers", "bootstrap_from_snapshot"):
+        if getattr(config, setting) is not None:
+            raise ConfigError(
+                f"{setting} has no effect with Raft.open: remove it from the Config. The argument "
+                "`cluster` contains the nodes; Raft.bootstrap can start with a snapshot"
+            )
+    if not has_default_path(config, "log_dir"):
+        raise ConfigError("log_dir has no effect with Raft.open: use the argument data_dir")
+    storage = open_storage()
+    try:
+        reason = _reason_to_set_aside(storage, rejoin=rejoin)
+        if reason:
+            if files := storage.restart_files():
+                files.check_no_conflict()  # `set_aside` would move the file `CONFLICT`, too
+            storage.close()
+            set_aside()
+            storage = open_storage()
+            logger.warning(
+                "%s. The old data is kept in a subdirectory, and the node joins with a new id. "
+                "If a majority of the voters is permanently lost, stop the node and run "
+                "`raftify-cli recover %s`",
+                reason, storage.path,
+            )  # fmt: skip
+    except BaseException:
+        storage.close()
+        raise
+    return storage
+
+
+def _reason_to_set_aside(storage: StableStorage, *, rejoin: bool) -> str:
+    """Return why the node cannot continue with its data; empty if it can. Raises NodeRemoved."""
+    if storage.was_copied():
+        return f"{storage.path} was copied or restored from a backup, so votes may be missing"
+    identity = storage.identity()
+    if identity is None or not storage.membership().was_removed(identity.node_id):
+        return ""
+    if not rejoin:
+        raise NodeRemoved(
+            f"node {identity.node_id} was removed from the cluster. Its data is kept. To add the "
+            "machine again, start it with --rejoin or rejoin=True, or with an empty directory"
+        )
+    return f"node {identity.node_id} was removed from the cluster"
+
+
+def was_member(storage: StableStorage) -> bool:
+    """Return True if the directory has the log of an earlier member, which was set aside.
+
+    Such a node must not create a cluster.
+    """
+    return storage.path is not None and has_log_set_aside(storage.path)
+
+
+def _check_not_copied(storage: StableStorage) -> None:
+    """Raise StorageError if votes and entries may be missing in the storage."""
+    if storage.was_copied():
+        raise StorageError(
+            f"{storage.path} was copied or restored from a backup. Votes and entries that the node "
+            "has acknowledged since may be missing, so it does not start. Start the machine with "
+            "an empty directory instead, so that it joins the cluster with a new id. To move a "
+            "cluster to other disks, do this for one node at a time. If a majority of the voters "
+            f"is permanently lost, run: raftify-cli recover {storage.path}"
+        )
+
+
+def _check_is_no_earlier_member(storage: StableStorage) -> None:
+    """Raise StorageIdentityMismatch if the log directory contains a log that was set aside."""
+    if was_member(storage):
+        raise StorageIdentityMismatch(
+            f"{storage.path} contains the log of an earlier member of a cluster, so this node must "
+            "not create a new cluster: join the existing one with an id from Raft.request_id, or "
+            "use an empty directory"
+        )
+
+
+def _check_identity(identity: StoreIdentity, node_id: int, config: Config) -> None:
+    if identity.cluster_id != config.cluster_id:
+        raise StorageIdentityMismatch(
+            f"the storage belongs to cluster {identity.cluster_id!r}, but Config.cluster_id is "
+            f"{config.cluster_id!r}: check the directory or the setting"
+        )
+    if identity.node_id != node_id:
+        raise StorageIdentityMismatch(
+            f"the storage belongs to node {identity.node_id}, not to node {node_id}: each node "
+            "needs its own directory and always keeps its id"
+        )
+
+
+def _initial_membership(
+    node_id: int, address: Address, config: Config, store_id: str
+) -> Membership:
+    """Return the first membership of a new storage. It is empty if the node waits for others."""
+    if node_id == INVALID_ID or isinstance(node_id, ReservedId):
+        return Membership()
+    peers = initial_peers_of(config)
+    if peers is not None:
+        check_initial_member(node_id, address, peers, "Config.initial_peers")
+        if len(peers) > 1:
+            return Membership()
+    own = Peer(node_id, address) if peers is None else peers[node_id]
+    return first_membership(config.cluster_id, [replace(own, store_id=store_id)])
+
+
+def can_campaign_at_start(state: NodeState, storage: StableStorage, config: Config) -> bool:
+    """Return True if this node may campaign immediately, without an election timeout.
+
+    That is the case for the only voter. It is also the case if `Config.initial_peers` gives this
+    node `InitialRole.LEADER`, and its log has no entry after its snapshot, as at the first start.
+    """
+    node_id = state.node_id
+    if state.membership.conf_state.voters == (node_id,):
+        return True
+    is_new = storage.last_index() == storage.latest_snapshot().metadata.index
+    peers = initial_peers_of(config)
+    own = peers.get(node_id) if peers is not None else None
+    return is_new and own is not None and own.initial_role is InitialRole.LEADER

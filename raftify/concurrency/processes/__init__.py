@@ -1,1 +1,0 @@
-"""Forks of this process, and the start of other programs."""

@@ -1,0 +1,461 @@
+"""`Config`: all settings of a node. They are checked when the object is created.
+
+One ConfigError names all invalid settings, so that a user need not correct them one start at a
+time. Only the checks that compare settings with each other, and those of `raft_config`, wait until
+all other settings are valid.
+
+Two kinds of settings are changed when they are stored. A relative path becomes absolute, because
+the program may change its working directory later. A `secret` is parsed, and sets `tls` to a
+`SecretTls`, so that the transport handles a secret like certificates.
+
+The list of settings in the manual is generated from the docstring of `Config`.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, fields, replace
+from pathlib import Path
+from typing import Final, Self
+
+from raftify.config import load
+from raftify.config.secret import Secrets, SecretTls, choose_secrets, parse_secrets
+from raftify.config.tls import TlsConfig
+from raftify.core.config import RaftConfig
+from raftify.errors import ConfigError
+from raftify.errors.arguments import user_path
+from raftify.peers import Peer, Peers
+
+MIB = 1 << 20
+#: Numeric settings that can be 0, usually to turn a feature off. All others must be above 0.
+_CAN_BE_ZERO: Final = frozenset(
+    [
+        "storage_reserve_bytes",
+        "entry_cache_bytes",
+        "snapshot_entries",
+        "snapshot_interval",
+        "snapshot_bytes",
+        "snapshot_keep_entries",
+        "state_check_interval",
+        "accept_state_difference_until",
+        "learner_max_lag",
+        "max_connections",
+        "compacted_log_size_threshold",
+    ]
+)
+#: Settings that are stored as absolute paths.
+_PATHS: Final = ("log_dir", "compacted_log_dir", "bootstrap_from_snapshot")
+#: The absolute paths that the defaults have had. A program can change its working directory after
+#: it has created a `Config`, and the paths in it must still count as defaults.
+_default_paths: Final[set[tuple[str, object]]] = set()
+#: Options of the core that a node cannot use, with the reason.
+_ONLY_FOR_CORE: Final = {
+    "applied": "the node finds the applied index itself",
+    "disable_proposal_forwarding": "a node always forwards calls; `propose(term=...)` prevents it",
+    "max_apply_unpersisted_log_limit": (
+        "a node applies only entries that are on its disk. A leader with a slow disk transfers its "
+        "leadership automatically"
+    ),
+}
+#: The two ways to give the secret to `Config.load`. `secret_file` is not a field of `Config`.
+_SECRET_KEYS: Final = ("secret", "secret_file")
+#: The limit of each numeric setting: the largest signed number with 64 bits.
+_MAX: Final = (1 << 63) - 1
+_ERROR_PREFIX: Final = "invalid configuration: "
+
+
+@dataclass(kw_only=True)
+class Config:
+    """Settings of one node. Times are in seconds, sizes in bytes.
+
+    The defaults suit a cluster in one data center. `Config.load` reads settings from a TOML file
+    and from environment variables.
+
+    The most important settings for failover are `tick_interval` and `raft_config.election_tick`. A
+    follower that receives nothing from a leader starts an election after `election_tick` to
+    `2 * election_tick` ticks, by default after 1 to 2 s.
+
+    Relative paths refer to the working directory at the time when they are set.
+
+    Attributes:
+        raft_config: options of the Raft algorithm, such as `election_tick`, `pre_vote` and
+            `read_only_option`. Options that only a direct user of `RawNode` can use are rejected.
+        cluster_id: name of the cluster, the same on all nodes. Nodes with different names reject
+            each other. Set it if several clusters run in one network. A client rejects the nodes of
+            another cluster, unless it has the default name.
+        initial_peers: all initial members, including this node, to create a cluster without
+            joining: `{id: "host:port"}`, or `Peers` with roles. The value must be the same on all
+            nodes, because it determines the first membership. It creates no cluster if the log has
+            entries, or if the node has the id of a ticket.
+        learner: if True, a node that starts with `Raft.open` joins its cluster as a learner and
+            stays one: it has all data, but no vote. The node never creates a cluster. An operator
+            can promote it.
+        secret: the value that encrypts and authenticates all connections. Create it with
+            `raftify-cli secret`. Each program that has the secret has all rights. With a list of
+            secrets, a program uses the first one and accepts all from other programs, so that the
+            secret can be changed without downtime. If `secret`, `tls` and `insecure` are not set,
+            nodes and clients take the secret from the variable RAFTIFY_SECRET, or from the file
+            that RAFTIFY_SECRET_FILE names. In a TOML file, `secret_file` can name such a file. See
+            docs/operations/security.md.
+        tls: certificate files for all connections, instead of a secret. With a secret, the
+            constructor sets `tls` to an object that stands for certificates from that secret.
+        insecure: allow a node to use an address outside loopback without a secret or client
+            certificates. Anyone who reaches the port then has all rights. RAFTIFY_INSECURE=1 also
+            allows it.
+        tick_interval: length of a tick, the time unit of `raft_config`. Increase it if the round
+            trip between the nodes takes longer than this.
+        proposal_timeout: default time limit of `propose` and of reads, including the search for a
+            leader. Keep it longer than an election, so that calls survive a change of the leader.
+        conf_change_request_timeout: default time limit of membership changes, joins and leader
+            transfers.
+        request_timeout: time limit of a connection attempt, and of short calls such as status
+            requests.
+        shutdown_timeout: maximum time that `quit` waits for each of these: running tasks, pending
+            disk writes, `Service.stop`, the snapshot of the stop, and the threads. Closing a
+            `PersistentStateMachine` gets one more second for each 50 MB of its state. If you
+            increase it, also increase the kill timeout of the process manager.
+        disk_stall_timeout: a disk counts as hanging if a write takes longer than this. A leader
+            with a hanging disk transfers its leadership without the usual waiting time (hold-down),
+            even to a slow voter. A follower with a hanging disk stops responding to heartbeats, and
+            elections do not wait for it.
+        log_dir: log directory that `LmdbStorage.create` uses if it gets no path. Each node needs
+            a separate directory, because the log contains the votes of the node.
+        lmdb_map_size: maximum size of the LMDB file. The file is sparse: it occupies only the
+            disk space that the log needs. The file can exceed this limit if its free pages are too
+            scattered for a large entry.
+        storage_reserve_bytes: space on the disk and in the LMDB file that is kept for votes and for
+            raftify's own entries. Proposals that would need it fail with QuotaExceeded. At most an
+            eighth of the disk and a quarter of the file are reserved. 0 turns the quota off: a full
+            storage then stops the node.
+        entry_cache_bytes: memory for recent log entries, so that they need not be read from disk. 0
+            turns the cache off. It holds at most 16,384 entries, because more would delay writes
+            during garbage collection.
+        compaction_batch_entries: number of old entries that are deleted in one transaction. New
+            entries can be written between two transactions.
+        archive_compacted_logs: entries that are deleted from the log are first copied to the
+            archive in `compacted_log_dir`.
+        compacted_log_dir: directory of the archive. Each node needs a separate one, because an
+            archive belongs to one log. `raftify-cli describe logs --archive` reads it. If the
+            directory has the archive of an earlier log of this machine, the new archive is in a
+            subdirectory.
+        compacted_log_size_threshold: maximum size of the archive. Above it the oldest files are
+            deleted. 0: no limit.
+        snapshot_entries: take a snapshot after this number of applied entries. 0 disables this
+            limit. With a `State` class, this limit and `snapshot_bytes` apply only when the log is
+            larger than the records.
+        snapshot_interval: take a snapshot after this time, if at least one entry was applied. 0
+            disables this limit.
+        snapshot_bytes: take a snapshot after applied entries of this total size. 0 disables this
+            limit.
+        snapshot_keep_entries: number of entries before a snapshot that stay in the log. A follower
+            that is slightly behind then receives entries instead of the complete snapshot. The
+            leader keeps more while a follower is catching up, up to `snapshot_keep_bytes`.
+        snapshot_keep_bytes: maximum size of the entries before a snapshot that stay in the log.
+            Older ones are deleted, even if fewer than `snapshot_keep_entries` remain. Increase it
+            if a follower needs one snapshot after another.
+        state_check_interval: time between two comparisons of the members' states, if the state
+            machine implements `digest`. 0 disables the comparisons. The data of a `State` class is
+            compared more rarely if it is large, and earlier after a leader change.
+        accept_state_difference_until: lets a node continue after a StateDiverged error, if the
+            difference is intended. Set it to the log index that the error names. Up to this index,
+            the state of the node may differ from the state that the members agreed on. A later
+            difference stops the node again. An index after the end of the log has no effect. **This
+            setting can change acknowledged data.**
+        snapshot_chunk_bytes: size of the chunks in which a snapshot is sent.
+        snapshot_timeout: time limit for sending one snapshot. Increase it for large states and slow
+            networks.
+        max_snapshot_bytes: maximum size of a snapshot that this node accepts from another one.
+        bootstrap_from_snapshot: disaster recovery: create a new cluster with this node as its only
+            member, from a snapshot of an old cluster (a file, or a directory that contains one).
+            See docs/operations/recovery.md.
+        learner_max_lag: a learner that lacks more committed entries than this cannot become a
+            voter, except by force, because commits could have to wait for it.
+        max_proposal_bytes: maximum size of a proposal. Larger ones fail with ProposalTooLarge. To
+            increase it, also increase `max_grpc_message_bytes`, on all nodes and clients. A `Node`
+            needs at least the default, because each batch of transactions must fit.
+        max_pending_requests: maximum number of proposals, reads or peer messages that wait for
+            processing. Further proposals and reads fail with Overloaded. Further messages of peers
+            are delayed. One caller of a `Service` gets half of this number.
+        max_send_queue_bytes: maximum size of the messages that wait to be sent to one peer. At most
+            one message for each 16 KiB of it can wait. Further messages are dropped, and Raft sends
+            them again later. A single message can have this size, or `max_grpc_message_bytes` if
+            that is larger.
+        max_grpc_message_bytes: maximum size of a gRPC message, in both directions. It must exceed
+            `max_proposal_bytes` by 1 MiB, so that the leader can send each proposal, and should be
+            the same on all nodes and clients. Larger messages between nodes are split. Every caller
+            that can reach the port can send messages of this size, and each one blocks the event
+            loop for about 3 ms per MiB. See docs/reference/limits.md.
+        max_connections: maximum number of open connections, including those of peers. 0: derived
+            from the limit of open files of the process.
+        max_client_calls: maximum number of concurrent calls of one role and kind. Further calls
+            fail with Overloaded. Calls of members are not limited, so that clients cannot stop the
+            replication. See docs/reference/limits.md.
+        spread_reads: if True, a client sends its linearizable reads to a random member instead of
+            the leader. If that member is slow or fails, the leader answers.
+
+    Raises:
+        ConfigError: settings are invalid. The message names all of them.
+    """
+
+    raft_config: RaftConfig = field(default_factory=RaftConfig)
+    cluster_id: str = "default"
+    initial_peers: Peers | Mapping[int, str | Peer] | None = None
+    learner: bool = False
+    secret: Secrets | None = field(default=None, repr=False)
+    tls: TlsConfig | None = None
+    insecure: bool = False
+
+    # -- timing ------------------------------------------------------------------------------------
+
+    tick_interval: float = 0.1
+    proposal_timeout: float = 10.0
+    conf_change_request_timeout: float = 10.0
+    request_timeout: float = 5.0
+    shutdown_timeout: float = 10.0
+    disk_stall_timeout: float = 5.0
+
+    # -- log ---------------------------------------------------------------------------------------
+
+    log_dir: str | Path = "./logs"
+    lmdb_map_size: int = 64 << 30
+    storage_reserve_bytes: int = 64 * MIB
+    entry_cache_bytes: int = 64 * MIB
+    compaction_batch_entries: int = 16_384
+    archive_compacted_logs: bool = False
+    compacted_log_dir: str | Path = "./compacted-logs"
+    compacted_log_size_threshold: int = 1 << 30
+
+    # -- snapshots ---------------------------------------------------------------------------------
+
+    snapshot_entries: int = 100_000
+    snapshot_interval: float = 0.0
+    snapshot_bytes: int = 256 * MIB
+    snapshot_keep_entries: int = 10_000
+    snapshot_keep_bytes: int = 256 * MIB
+    snapshot_chunk_bytes: int = 1 * MIB
+    snapshot_timeout: float = 600.0
+    max_snapshot_bytes: int = 64 << 30
+    bootstrap_from_snapshot: str | Path | None = None
+    state_check_interval: float = 60.0
+    accept_state_difference_until: int = 0
+
+    # -- limits ------------------------------------------------------------------------------------
+
+    learner_max_lag: int = 1_000
+    max_proposal_bytes: int = 4 * MIB
+    max_pending_requests: int = 65_536
+    max_send_queue_bytes: int = 64 * MIB
+    max_grpc_message_bytes: int = 8 * MIB
+    max_connections: int = 0
+    max_client_calls: int = 2_000
+    spread_reads: bool = False
+
+    def __setattr__(self, name: str, value: object) -> None:
+        if name in _PATHS:
+            with suppress(ConfigError):  # `validate` reports it, together with the other problems
+                is_default = value is getattr(Config, name)
+                value = user_path(name, value)
+                if is_default:
+                    _default_paths.add((name, value))
+        super().__setattr__(name, value)
+
+    def __post_init__(self) -> None:
+        self.validate()
+
+    @property
+    def election_timeout(self) -> float:
+        """The shortest election timeout in seconds: `raft_config.election_tick` ticks."""
+        return self.raft_config.election_tick * self.tick_interval
+
+    def validate(self) -> None:
+        """Check all settings. The constructor does it, too; call it after you have changed some.
+
+        Raises:
+            ConfigError: settings are invalid. The message names all of them.
+        """
+        problems = self._use_secret() + self._problems()
+        if problems:
+            raise ConfigError(_ERROR_PREFIX + "; ".join(problems))
+
+    @classmethod
+    def load(
+        cls,
+        path: str | Path | None = None,
+        *,
+        environment: Mapping[str, str] | None = None,
+    ) -> Self:
+        """Read settings from a TOML file and from environment variables.
+
+            config = Config.load("raftify.toml")
+
+        Settings have the same names in the file as here. `[raft_config]` and `[tls]` are tables:
+
+            tick_interval = 0.2
+
+            [raft_config]
+            election_tick = 20
+
+            [[initial_peers]]
+            node_id = 1
+            address = "10.0.0.1:7171"
+            role = "voter"                  # optional: voter, learner or leader
+
+        The name of an environment variable is `RAFTIFY_` and the setting in upper case. Two
+        underscores separate a table from its setting:
+
+            RAFTIFY_TICK_INTERVAL=0.2
+            RAFTIFY_RAFT_CONFIG__ELECTION_TICK=20
+            RAFTIFY_INITIAL_PEERS=1=10.0.0.1:7171,2=10.0.0.2:7171/learner
+
+        `secret_file` and RAFTIFY_SECRET_FILE name a file that contains `secret`.
+
+        Variables that Kubernetes sets for a service with the name "raftify" are ignored, such as
+        RAFTIFY_SERVICE_HOST and RAFTIFY_PORT. So are RAFTIFY_ADDRESS and RAFTIFY_PROFILE.
+        All other variables with the prefix must be settings.
+
+        Args:
+            path: the TOML file; None reads only the environment.
+            environment: the variables, by default those of the process; `{}` reads only the file.
+                Variables take precedence over the file.
+
+        Raises:
+            ConfigError: the file cannot be read, or settings are invalid. The message names all of
+                them.
+        """
+        variables = os.environ if environment is None else environment
+        table = {} if path is None else load.read_toml(path)
+        overrides = load.read_environment(variables)
+        # If the environment has a secret in either form, it replaces both forms in the file.
+        # Otherwise `secret` in one place and `secret_file` in the other would conflict.
+        source = overrides if any(map(overrides.get, _SECRET_KEYS)) else table
+        secret, file = map(source.get, _SECRET_KEYS)
+        table = load.deep_merge(table, overrides)
+        problems: list[str] = []
+        # The secret does not go through `convert_table`, whose error messages show values.
+        others = {name: value for name, value in table.items() if name not in _SECRET_KEYS}
+        arguments = load.convert_table(cls, others, problems)
+        try:
+            arguments["secret"] = choose_secrets(secret, file, _SECRET_KEYS)
+        except ConfigError as error:
+            problems.append(str(error))
+        try:
+            config = cls(**arguments)
+        except ConfigError as error:
+            problems.append(str(error).removeprefix(_ERROR_PREFIX))
+        if problems:
+            raise ConfigError(_ERROR_PREFIX + "; ".join(problems))
+        return config
+
+    def _use_secret(self) -> list[str]:
+        """Parse `secret`, and set `tls` to its `SecretTls`. Return descriptions of the problems."""
+        if self.secret is None:
+            return []
+        try:
+            self.secret = secrets = parse_secrets(self.secret)
+        except ConfigError as error:
+            return [str(error)]
+        if self.tls is not None and not isinstance(self.tls, SecretTls):
+            return ["secret and tls are both set: remove one of them"]
+        if self.tls is None or self.tls.secrets != secrets:
+            self.tls = SecretTls(secrets=secrets)
+        return []
+
+    def _problems(self) -> list[str]:
+        problems = self._number_problems() + self._path_problems()
+        if not isinstance(self.cluster_id, str) or not self.cluster_id.strip():
+            problems.append("cluster_id must be a non-empty string")
+        try:
+            initial_peers_of(self)
+        except ConfigError as error:
+            problems.append(f"initial_peers: {error}")
+        tls: object = self.tls
+        if isinstance(tls, TlsConfig):
+            problems += [f"tls: {problem}" for problem in tls.problems()]
+        elif tls is not None:
+            problems.append(f"tls must be a TlsConfig, not {type(tls).__name__}")
+        if not problems:
+            problems += self._raft_config_problems()
+        if not problems and self.max_grpc_message_bytes < self.max_proposal_bytes + MIB:
+            problems.append(
+                "max_grpc_message_bytes must exceed max_proposal_bytes by at least 1 MiB, so that "
+                "the leader can send every accepted proposal to the followers"
+            )
+        return problems
+
+    def _number_problems(self) -> list[str]:
+        problems = []
+        for setting in fields(Config):
+            # The types are strings because of `from __future__ import annotations`.
+            if setting.type not in ("int", "float"):
+                continue
+            name, value = setting.name, getattr(self, setting.name)
+            if isinstance(value, bool) or not isinstance(value, int | float):
+                problems.append(f"{name} must be a number, not {value!r}")
+            elif isinstance(value, float) and not math.isfinite(value):
+                problems.append(f"{name} must be finite, not {value!r}")
+            elif abs(value) > _MAX:
+                problems.append(f"{name} is too large: the maximum is {_MAX}")
+            elif isinstance(value, float) and setting.type == "int":
+                problems.append(f"{name} must be a whole number, not {value!r}")
+            elif value < 0 and name in _CAN_BE_ZERO:
+                problems.append(f"{name} must not be negative, but is {value!r}")
+            elif value <= 0 and name not in _CAN_BE_ZERO:
+                problems.append(f"{name} must be above 0, not {value!r}")
+        return problems
+
+    def _path_problems(self) -> list[str]:
+        """Return the problems of the settings that are paths or booleans."""
+        problems = []
+        for name in _PATHS:
+            # A default is checked only where it is used. Otherwise a client could not run in a
+            # working directory whose name is not UTF-8.
+            if (path := getattr(self, name)) != self.__dataclass_fields__[name].default:
+                try:
+                    user_path(name, path)
+                except ConfigError as error:
+                    problems.append(str(error))
+        return problems + [
+            f"{name} must be True or False, not {value!r:.20}"
+            for name in ("archive_compacted_logs", "insecure", "learner", "spread_reads")
+            if not isinstance(value := getattr(self, name), bool)
+        ]
+
+    def _raft_config_problems(self) -> list[str]:
+        settings: object = self.raft_config
+        if not isinstance(settings, RaftConfig):
+            return [f"raft_config must be a RaftConfig, not {settings!r}"]
+        problems = [
+            f"raft_config: {name} has no effect in a node, so remove it: {reason}"
+            for name, reason in _ONLY_FOR_CORE.items()
+            if getattr(settings, name)
+        ]
+        try:
+            # `Raft.bootstrap` sets the id and the applied index later.
+            replace(settings, id=1, applied=0).validate()
+        except ConfigError as error:
+            problems.append(f"raft_config: {error}")
+        # `max_size_per_msg` does not count the field tag and the length that protobuf adds to each
+        # entry. They take 2 bytes, and an entry has at least 4 bytes, so they add up to a half.
+        minimum = settings.max_size_per_msg + settings.max_size_per_msg // 2 + MIB // 2
+        if self.max_grpc_message_bytes < minimum:
+            problems.append(
+                f"max_grpc_message_bytes must be at least {minimum} (1.5 times "
+                "raft_config.max_size_per_msg plus 512 KiB), so that appends of many small entries "
+                "can be sent"
+            )
+        return problems
+
+
+def has_default_path(config: Config, name: str) -> bool:
+    """Return True if the program has not chosen the path in the setting `name`."""
+    path = getattr(config, name)
+    return path == getattr(Config(), name) or (name, path) in _default_paths
+
+
+def initial_peers_of(config: Config) -> Peers | None:
+    """Return `Config.initial_peers`, which can also be a dict. Raises ConfigError."""
+    peers = config.initial_peers
+    return peers if peers is None or isinstance(peers, Peers) else Peers(peers)

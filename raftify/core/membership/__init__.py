@@ -1,1 +1,0 @@
-"""Voters and learners: their quorums, their progress, and the rules for changing them."""

@@ -1,0 +1,391 @@
+"""HealthMonitor: finds the problems of a running node, and logs them.
+
+A node can stop making progress without any error: its disk hangs, or no leader is elected. An
+operator must see that, but a warning in each second would hide all other log lines.
+
+Once a second, the monitor replaces `NodeState.problems`, which the metrics and the status read. It
+looks for a blocked event loop, a state machine that is unusable or *stuck* (a call runs for over
+10 s), a hanging disk, an exceeded quota, a missing leader and, on the leader, silent members. The
+last two count after five election timeouts, and only on a member. The leader is missing while this
+node hears no leader, whatever the other members know. After the same time, a leader reports that it
+still waits for `PositionCheck`. The monitor adds the problems that the state machine reports, and
+the *degradations* of this node: `ClusterHealth` has found it much slower than other members, or its
+clock wrong. For a stuck call of the state machine, it also logs the stack once.
+
+Example: a write to the log hangs. After 10 s, the node has a problem of the kind `DISK`, and logs a
+warning. It repeats the warning after one more minute, then after 10 and after 100 minutes. When the
+write finishes, the node logs that the problem has ended.
+
+A blocked event loop can only be noticed afterwards, by a tick that is more than half an election
+timeout late. So this problem remains for a minute after the delay, and its end is not logged. The
+end of a degradation is logged only after 30 s without it, because it often returns.
+
+Invariants:
+
+- The monitor only reports. It never stops the node, and never transfers the leadership. The health
+  checks (`Readiness`) do not depend on the problems.
+- A problem keeps its identity (`_Key`) while its text changes, so it is not logged as a new one.
+- If a state machine reports a kind that is reserved for the node, such as `DISK`, it becomes a
+  problem of the kind `PROGRAM`; see `machine_reports.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass, replace
+from typing import Final, NamedTuple, Self
+
+from raftify.core.types import INVALID_ID
+from raftify.health.machine_reports import problems_of
+from raftify.node.apply.position_check import PositionCheck
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.context import NodeContext
+from raftify.node.degradation import STUCK_SECONDS
+from raftify.peers import label_of
+from raftify.wire.problem import Problem, ProblemKind
+from raftify.wire.report import RunningState
+
+#: Seconds between two checks.
+_CHECK_INTERVAL: Final = 1.0
+#: A missing leader or a silent member is a problem after this many election timeouts. A normal
+#: election takes one or two.
+_ELECTION_TIMEOUTS: Final = 5
+#: Seconds after which an unfinished write to the log is a problem.
+_SLOW_CALL: Final = 10.0
+#: The log has the innermost frames of a stuck call, and the first bytes of its query.
+_STACK_FRAMES: Final = 12
+_QUERY_BYTES: Final = 32
+#: Seconds for which a blocked event loop is reported.
+_KEEP_SECONDS: Final = 60.0
+#: Seconds without a delay of the event loop after which the next one is a new problem.
+_FORGET_SECONDS: Final = 3600.0
+#: Seconds without a degradation after which its end is logged. A degradation often comes and
+#: goes, and would otherwise be logged each time.
+_QUIET_SECONDS: Final = 30.0
+#: Seconds until an unchanged problem is logged again, and the factor for the next time.
+_REPEAT_SECONDS: Final = 60.0
+_REPEAT_FACTOR: Final = 10
+#: The texts of these degradations begin with the label of the member.
+_LABELED_DEGRADATIONS: Final = (ProblemKind.DISK, ProblemKind.EVENT_LOOP, ProblemKind.STATE_MACHINE)
+#: The log lines for the end of a problem whose name is a function or a field. Failing code is no
+#: longer reported after some time, so its line must not say that the bug is fixed.
+_ENDS_OF_NAMED: Final = {
+    ProblemKind.FAILING_CODE: "no longer reports `{}`, because it has not failed here recently",
+    ProblemKind.LARGE_FIELD: "no longer reports the field `{}` as too large",
+}
+#: A member also stops reporting these kinds when it loses the leadership, although they remain.
+_KINDS_OF_LEADERS: Final = (ProblemKind.DEAD_LETTERS, ProblemKind.LATE_JOBS)
+
+
+class _Key(NamedTuple):
+    """Identifies a problem from one check to the next, while the numbers in its text change."""
+
+    kind: ProblemKind
+    node_id: int | None
+    name: str = ""
+    is_warning: bool = False
+    is_degradation: bool = False
+
+    @classmethod
+    def of(cls, problem: Problem) -> Self:
+        # Only silent members differ by id. The id of this node changes when it joins a cluster.
+        node_id = problem.node_id if problem.kind is ProblemKind.SILENT_MEMBER else None
+        return cls(problem.kind, node_id, problem.name, problem.is_warning, problem.is_degradation)
+
+    def describe_end(self) -> str:
+        """Return the log line for the end of the problem."""
+        if self.kind is ProblemKind.PAUSED_JOBS:
+            return f"no longer reports a pause of {self.name or 'all jobs'}"
+        if self.kind is ProblemKind.UPGRADE:  # also after a refusal, or a change of the leader
+            return "no longer reports a running upgrade"
+        if self.kind in _ENDS_OF_NAMED:
+            return _ENDS_OF_NAMED[self.kind].format(self.name)
+        if self.kind is ProblemKind.SILENT_MEMBER:
+            subject = f"node {self.node_id}"
+        elif self.is_degradation:
+            subject = f"degraded {self.kind}"
+        elif self.kind is ProblemKind.PROGRAM:
+            subject = self.name or self.kind
+        else:
+            subject = f"{self.kind} ({self.name})" if self.name else self.kind
+        if self.kind in _KINDS_OF_LEADERS:
+            return f"no longer reports {subject}"
+        return f"the problem with the {subject} has ended"
+
+
+_BLOCKED_LOOP: Final = _Key(ProblemKind.EVENT_LOOP, None)
+
+
+@dataclass(slots=True)
+class _Report:
+    """The schedule of the warnings about one problem. Times are those of the event loop."""
+
+    next_time: float
+    #: Seconds from the next warning to the one after it.
+    interval: float
+    #: The last check that has found the problem.
+    last_seen: float = 0.0
+
+
+class HealthMonitor:
+    """Keeps `NodeState.problems` up to date, and logs the start and the end of each problem.
+
+    Args:
+        disk_stalled_for: gets the time, and returns the seconds since the start of the current
+            write to the log.
+        quota_problem: returns a description of the exceeded storage quota, or "".
+    """
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        positions: PositionCheck,
+        disk_stalled_for: Callable[[float], float],
+        quota_problem: Callable[[], str],
+    ) -> None:
+        config = context.config
+        self._state = context.state
+        self._raw = context.raw
+        self._activity = context.activity
+        self._health = context.health
+        self._logger = context.logger
+        self._runner = runner
+        self._positions = positions
+        self._disk_stalled_for = disk_stalled_for
+        self._quota_problem = quota_problem
+        self._tick_interval = config.tick_interval
+        #: Seconds after which a missing leader or a silent member is a problem.
+        self._limit = _ELECTION_TIMEOUTS * config.election_timeout
+        #: Seconds by which a tick can be late before the event loop counts as blocked.
+        self._max_delay = config.election_timeout / 2
+        self._last_tick = self._next_check = 0.0
+        #: When this node last had a leader, and when another node was last its leader.
+        self._last_leader = self._last_other_leader = 0.0
+        #: The first of the consecutive checks that have found this node an unconfirmed leader.
+        self._unconfirmed_since: float | None = None
+        #: When this node first expected a contact with each member.
+        self._known_since: dict[int, float] = {}
+        #: The last delay of the event loop in seconds, and when it ended.
+        self._delay = 0.0
+        self._delay_end = float("-inf")
+        #: The last delay that was logged immediately, in seconds.
+        self._logged_delay = 0.0
+        self._reports: dict[_Key, _Report] = {}
+        #: The start of the last call of the state machine whose stack was logged.
+        self._logged_call: float | None = None
+
+    def without_leader_seconds(self, now: float) -> float | None:
+        return None if self._state.leader_id else now - (self._last_leader or now)
+
+    @property
+    def is_diverged(self) -> bool:
+        return self._runner.condition.is_wrong
+
+    @property
+    def has_digest(self) -> bool:
+        return self._runner.has_digest
+
+    @property
+    def has_shape_conflict(self) -> bool:
+        """True if the class of this member conflicts with the stored shape at this moment."""
+        problems = self._problems_of_state()
+        return any(each.kind is ProblemKind.SHAPE and not each.name for each in problems)
+
+    def on_tick(self) -> None:
+        """Measure the delay of this tick, and run the check if it is due."""
+        state, now = self._state, asyncio.get_running_loop().time()
+        delay = now - (self._last_tick or now) - self._tick_interval
+        if delay > self._max_delay:
+            # A busy machine has many delays. So a delay is logged as a new problem only if it is
+            # over twice as long as the last such delay, or follows an hour without delays.
+            if delay > 2 * self._logged_delay or now - self._delay_end > _FORGET_SECONDS:
+                self._logged_delay = delay
+                self._reports.pop(_BLOCKED_LOOP, None)
+            self._delay, self._delay_end = delay, now
+        is_running = state.running is RunningState.RUNNING
+        # A learner never campaigns, so it keeps the id of a leader that it no longer hears.
+        has_leader = state.is_leader or (state.leader_id and not self._raw.is_leader_silent)
+        if has_leader or not is_running:
+            self._last_leader = now
+        if state.leader_id not in (INVALID_ID, state.node_id) or not is_running:
+            self._last_other_leader = now
+        self._last_tick = now
+        if now >= self._next_check:
+            self._next_check = now + _CHECK_INTERVAL
+            self._update(self._find(now), now)
+            self._log(state.problems, now)
+            self._log_stuck_call(now)
+
+    def add_problems_of_state(self) -> None:
+        """Add the new problems of the state machine now, without waiting for the next check.
+
+        Each report needs this. Otherwise a member that has just started with an unsuitable release
+        would look healthy for a second, and a rollout could continue with the next member.
+        """
+        now = self._state.loop.time() if self._state.loop else 0.0
+        known = set(map(_Key.of, self._state.problems))
+        new = [(each, None) for each in self._problems_of_state() if _Key.of(each) not in known]
+        self._update([*self._state.problems.items(), *new], now)
+
+    def _update(self, found: Iterable[tuple[Problem, float | None]], now: float) -> None:
+        """Store the problems with their starts. Of two problems with one key, the later is kept.
+
+        A problem without a start began at the first check that found it.
+        """
+        starts = {_Key.of(problem): start for problem, start in self._state.problems.items()}
+        latest = {_Key.of(problem): (problem, start) for problem, start in found}
+        self._state.problems = {
+            problem: starts.get(key, now) if start is None else start
+            for key, (problem, start) in latest.items()
+        }
+
+    def _log_stuck_call(self, now: float) -> None:
+        """Log the stack of a stuck call of the state machine, once for each call.
+
+        The stack is not part of the problem, because each client can read the problems.
+        """
+        state, call = self._state, self._runner.running
+        if call is None or call.start == self._logged_call:
+            return
+        is_degraded = self._health.is_degraded(state.node_id, ProblemKind.STATE_MACHINE)
+        if now - call.start <= (_CHECK_INTERVAL if is_degraded else STUCK_SECONDS):
+            return
+        self._logged_call = call.start
+        what = f"`{call.name}`"
+        if call.name == "apply":
+            what += f" of entry {max(self._runner.state_machine.entry_index, state.applied + 1)}"
+        elif (query := call.query) is not None:
+            what += f" of {len(query)} bytes that begin with {query[:_QUERY_BYTES]!r}"
+        stack = "; called from ".join(
+            f"{frame.f_code.co_filename}, line {frame.f_lineno}, in {frame.f_code.co_name}"
+            for frame in call.stack()[:_STACK_FRAMES]
+        )
+        self._logger.warning(
+            "%s: %s has run for %.1f s, and is at %s", state.label, what, now - call.start, stack
+        )
+
+    def _own(self, kind: ProblemKind, text: str) -> Problem:
+        return Problem(kind, text, node_id=self._state.node_id)
+
+    def _find(self, now: float) -> Iterator[tuple[Problem, float | None]]:
+        """Yield each current problem with the time of its start, or None if that is unknown."""
+        state = self._state
+        if now - self._delay_end < _KEEP_SECONDS:
+            text = (
+                f"the event loop was blocked for {self._delay:.1f} s, and this node sent no "
+                "heartbeats meanwhile: the machine lacks CPU time or memory, the process was "
+                "paused, or the program made a blocking call without asyncio.to_thread"
+            )
+            yield self._own(ProblemKind.EVENT_LOOP, text), self._delay_end - self._delay
+        # A later problem of the state machine replaces this one, because it can be the cause.
+        yield from self._wait_for_positions(now)
+        name, seconds = self._runner.current_call(now)
+        if self._runner.condition.is_wrong:
+            text = "the state has diverged, and the node waits for a leader's snapshot"
+            yield self._own(ProblemKind.STATE_MACHINE, text), None
+        elif seconds > STUCK_SECONDS:
+            text = (
+                f"`{name}` of the state machine has not returned for {seconds:.0f} s, and no "
+                "entry is applied meanwhile: look for a slow or blocking call in it"
+            )
+            yield self._own(ProblemKind.STATE_MACHINE, text), now - seconds
+        for problem in self._problems_of_state():
+            yield problem, None
+        if (stalled := self._disk_stalled_for(now)) > _SLOW_CALL:
+            text = f"a write to the log has not finished for {stalled:.0f} s: check the disk"
+            yield self._own(ProblemKind.DISK, text), now - stalled
+        if text := self._quota_problem():
+            yield self._own(ProblemKind.STORAGE_QUOTA, text), None
+        is_running = state.running is RunningState.RUNNING
+        if is_running and state.membership.is_member(state.node_id):
+            yield from self._problems_of_cluster(now)
+        for problem, start in self._health.degraded.items():
+            if problem.node_id == state.node_id:
+                yield problem, start
+
+    def _wait_for_positions(self, now: float) -> Iterator[tuple[Problem, float]]:
+        """Yield a problem with its start if this leader has not been confirmed for long."""
+        if not self._state.is_leader or self._positions.is_confirmed:
+            self._unconfirmed_since = None
+        elif (start := self._unconfirmed_since) is None:
+            self._unconfirmed_since = now
+        elif now - start > self._limit:
+            text = (
+                f"this leader has served no calls for {now - start:.0f} s, because it waits for a "
+                "comparison of its state: it and a majority of the voters must apply their logs. "
+                "Start or repair the voters that are down or behind"
+            )
+            yield self._own(ProblemKind.STATE_MACHINE, text), start
+
+    def _problems_of_state(self) -> Iterator[Problem]:
+        """Yield the problems that the state machine reports, and why its state is not usable."""
+        for reported in problems_of(self._runner.state_machine):
+            yield replace(reported, node_id=self._state.node_id)
+        if self._runner.condition.is_disputed:
+            text = "the state differs from the leader's, and reads wait for a comparison"
+            yield self._own(ProblemKind.STATE_MACHINE, text)
+        if cause := self._runner.condition.lack_of_space:
+            text = f"no entry is applied until there is disk space or a higher limit: {cause}"
+            yield self._own(ProblemKind.STATE_MACHINE, text)
+        elif damage := self._runner.condition.damage:
+            text = f"the state is wrong, and this node replaces it: {damage}"
+            yield self._own(ProblemKind.STATE_MACHINE, text)
+
+    def _problems_of_cluster(self, now: float) -> Iterator[tuple[Problem, float]]:
+        """Yield the missing leader or, on the leader, each silent member, with the start."""
+        state = self._state
+        if not state.is_leader and now - self._last_leader <= self._limit:
+            self._known_since = {}
+            return  # followers have no regular contact to each other
+        peers = state.membership.peers
+        self._known_since = {i: self._known_since.get(i, now) for i in peers}
+        if not state.is_leader:
+            yield self._own(ProblemKind.LEADER, self._without_leader(now)), self._last_leader
+            return
+        for node_id in peers:
+            contact = self._activity.last_contact_seconds(node_id, now)
+            # A member sends nothing to this node while another node leads, or before it has joined.
+            silent = now - max(self._last_other_leader, self._known_since[node_id])
+            silent = silent if contact is None else min(silent, contact)
+            if node_id != state.node_id and silent > self._limit:
+                text = f"{label_of(state.membership, node_id)} has not responded for {silent:.0f} s"
+                yield Problem(ProblemKind.SILENT_MEMBER, text, node_id=node_id), now - silent
+
+    def _without_leader(self, now: float) -> str:
+        """Describe the missing leader. This node cannot tell whether other members have one."""
+        state, conf = self._state, self._state.membership.conf_state
+        text = f"this node has had no leader for {now - self._last_leader:.0f} s"
+        voters = {*conf.voters, *conf.voters_outgoing}
+        silent = [
+            label_of(state.membership, i)
+            for i in sorted(voters - {state.node_id})
+            if not self._activity.has_contact_since(i, now - self._limit)
+        ]
+        if not silent or state.node_id not in voters:  # candidates send nothing to learners
+            return f"{text}: run `raftify-cli status`"
+        return (
+            f"{text}, and no message from {' and '.join(silent)}: either this node is cut off, or "
+            "the others are down. Run `raftify-cli status`"
+        )
+
+    def _log(self, problems: Iterable[Problem], now: float) -> None:
+        """Log each problem whose warning is due, and the end of each former problem."""
+        label = self._state.label
+        found = {_Key.of(problem): problem for problem in problems}
+        for key, problem in found.items():
+            report = self._reports.setdefault(key, _Report(now, _REPEAT_SECONDS))
+            report.last_seen = now
+            if now >= report.next_time:
+                report.next_time = now + report.interval
+                report.interval *= _REPEAT_FACTOR
+                has_label = problem.is_degradation and problem.kind in _LABELED_DEGRADATIONS
+                self._logger.warning(
+                    "%s", problem.text if has_label else f"{label}: {problem.text}"
+                )
+        for key in [key for key in self._reports if key not in found and key != _BLOCKED_LOOP]:
+            if key.is_degradation and now - self._reports[key].last_seen < _QUIET_SECONDS:
+                continue
+            del self._reports[key]
+            self._logger.info("%s: %s", label, key.describe_end())

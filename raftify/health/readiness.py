@@ -1,0 +1,154 @@
+"""Readiness: the results of the health checks of a node.
+
+A load balancer or a rollout asks three questions, and each includes the earlier ones. The result of
+each check is the reason for its failure, or "" if it passes.
+
+- `alive` passes until the node has stopped or failed, also while it starts.
+- `leader` passes if the node runs and has had a Raft message of its leader within two election
+  timeouts. So followers pass, too. The leader itself needs such messages of a quorum.
+- `caught_up` passes if the state is nearly up to date. The node cannot know this alone.
+
+Example: the leader has committed entry 9,000, and node 3 waits for a snapshot, with a log that ends
+at entry 7. Heartbeats limit its commit index to its own log, so node 3 has applied all entries that
+it knows to be committed. It would consider itself up to date.
+
+So from the first `check` or `read` of the running node on, a task obtains the leader's commit index
+(a read index) about once in each election timeout, and waits until the node has applied it. That is
+a *confirmation*. The node has caught up if its last confirmation began at most five election
+timeouts ago, and it is a member that has finished joining. The limit is a time and no number of
+entries, because a follower under load is always some entries behind. If `leader` passes, `check`
+waits up to 0.5 s for a missing confirmation; `read` does not wait.
+
+Invariants:
+
+- `alive` does not depend on other nodes, because a restart of this node cannot restore a majority.
+- A node that replaces an earlier id of its machine has not caught up before the voters have
+  stopped counting that id (`NodeState.has_joined`). So a rollout can then stop the next node.
+- `caught_up` fails while the member's class conflicts with the stored shape, so a rollout stops at
+  the first member. No other problem fails it, because a correction must reach each member.
+- This class requests no read index before the first `check` or `read`.
+- If the leader refuses the read with Overloaded, the commit index in its report is used, which no
+  quorum has confirmed. Otherwise an overload would make all nodes unready.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+from raftify.errors import Overloaded, RaftifyError
+from raftify.health.metrics import MetricsCollector
+from raftify.health.problems import HealthMonitor
+from raftify.node.context import NodeContext
+from raftify.node.leader_client import LeaderClient
+from raftify.peers import label_of
+from raftify.transport.interface import Health, NodeApi
+from raftify.wire.report import RunningState
+
+#: Election timeouts without a message after which the leader, or its quorum, counts as lost.
+_MAX_SILENCE: Final = 2
+#: Election timeouts by which the state of a ready node can be out of date.
+_MAX_LAG: Final = 5
+#: Seconds for which a check waits for a confirmation. Kubernetes allows one second by default.
+_PATIENCE: Final = 0.5
+
+
+class Readiness:
+    """Answers the health checks, and runs the task that obtains the confirmations."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        leader: LeaderClient,
+        metrics: MetricsCollector,
+        health: HealthMonitor,
+    ) -> None:
+        config = context.config
+        self._context = context
+        self._state = context.state
+        self._leader = leader
+        self._metrics = metrics
+        self._health = health
+        self._election_timeout = config.election_timeout
+        self._max_lag = _MAX_LAG * self._election_timeout
+        #: This node has applied all entries that were committed before this time.
+        self._confirmed_at = float("-inf")
+        self._task: asyncio.Task[None] | None = None
+
+    async def check(self) -> Health:
+        """Like `read`, but a node with a leader waits a moment for a missing confirmation."""
+        if not self.read().leader:
+            with suppress(RaftifyError):
+                await self._state.wait_until(self._is_confirmed, timeout=_PATIENCE, what="a read")
+        return self.read()
+
+    def read(self) -> Health:
+        """Return the current results. Call it on the event loop if the node is running."""
+        state = self._state
+        if state.running is not RunningState.RUNNING:
+            reason = "the node has failed" if state.failure else f"the node is {state.running}"
+            return Health(reason if state.has_ended() else "", reason, reason)
+        if self._task is None:
+            self._task = asyncio.create_task(self._run(), name="raftify-readiness")
+            self._context.background.add(self._task, "check the readiness")
+        if reason := self._leader_problem():
+            return Health("", reason, "the node needs a leader")
+        if not state.has_joined():
+            return Health("", "", "the node is joining or leaving the cluster")
+        if self._health.has_shape_conflict:
+            return Health("", "", "the release of the node cannot use the stored data")
+        if not self._is_confirmed():
+            return Health("", "", f"the node is behind the leader, at entry {state.applied}")
+        return Health("", "", "")
+
+    def close(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    def _is_confirmed(self) -> bool:
+        return asyncio.get_running_loop().time() - self._confirmed_at <= self._max_lag
+
+    def _leader_problem(self) -> str:
+        """Return why the check `leader` fails, or ""."""
+        state, now = self._state, asyncio.get_running_loop().time()
+        if not state.leader_id:
+            return f"the node waits for {state.waiting_for or 'an election'}"
+        # A known leader is not sufficient. A learner keeps the id of a lost leader, and without
+        # `check_quorum` a leader remains leader after it has lost its quorum.
+        if state.is_leader:
+            other, silence = "a majority", self._metrics.last_quorum_contact(now)
+        else:
+            other = f"leader {label_of(state.membership, state.leader_id)}"
+            silence = self._context.activity.last_contact_seconds(state.leader_id, now)
+        if silence is None or silence > _MAX_SILENCE * self._election_timeout:
+            return f"the node has no contact with {other}"
+        return ""
+
+    async def _run(self) -> None:
+        """Obtain confirmations while the node runs."""
+        while self._state.running is RunningState.RUNNING:
+            start = asyncio.get_running_loop().time()
+            try:
+                await self._state.wait_for_applied(await self._read_index(), timeout=self._max_lag)
+            except RaftifyError:
+                await asyncio.sleep(self._context.config.tick_interval)
+            else:
+                self._confirmed_at = start
+                self._state.notify()
+                await asyncio.sleep(self._election_timeout)
+
+    async def _read_index(self) -> int:
+        return await self._leader.call(
+            _commit_index,
+            timeout=_MAX_SILENCE * self._election_timeout,
+            what="the health check",
+            repeatable=True,
+        )
+
+
+async def _commit_index(leader: NodeApi, timeout: float) -> int:
+    """Return a read index, or the unconfirmed commit index of a leader with too many reads."""
+    with suppress(Overloaded):  # an overload must not make all nodes unready together
+        return await leader.read_index(timeout=timeout)
+    return (await leader.inspect(timeout=timeout)).committed

@@ -1,0 +1,10 @@
+"""Calls the user's state machine: committed entries, restored snapshots and queries.
+
+applier.py      decides which entries or which snapshot the state machine receives next
+runner.py       makes each call of the state machine, one at a time
+call_lock.py    passes the state machine to the waiting calls, many in one iteration
+queries.py      answers a batch of queries with the `query` method of the state machine
+condition.py    knows whether the state may be read, saved or used by a leader
+hash_check.py   compares the digests of the members, and reacts to a difference
+causes.py       explains in the message of a timeout why entries are not applied yet
+"""

@@ -1,0 +1,452 @@
+"""Applier: applies committed entries to the state machine, at the state machine's own speed.
+
+A state machine can be slower than the log. If `ReadyLoop` waited for it, heartbeats would stop. If
+all committed entries waited in memory, that memory would have no limit. So `ReadyLoop` only sets
+the index up to which entries may be applied, and the applier's task follows in batches. It takes
+the entries from a limited queue in memory, or reads them from the log. It only decides what comes
+next: `StateMachineRunner` makes the calls of the state machine.
+
+Example: entries up to 6 are applied, and `ReadyLoop` calls `advance_to(9)`. Entry 8 is a command to
+compare the states of the members. The applier passes 7 and 8 to the runner, and reports the results
+with `on_applied`. It then waits for `on_command(8, ...)`, in which `HashCheck` handles the
+command. Only then does it apply entry 9. The state machine itself receives neither the commands of
+the framework, nor membership changes, nor the empty entries of new leaders.
+
+The applier also replaces the state:
+
+- When the node receives a snapshot, `pause_for_snapshot` stops the entries, because the snapshot
+  is about to replace the log. `restore` follows when the snapshot is durable.
+- When a `PersistentStateMachine` reports that its files are damaged, the applier *rebuilds* the
+  state: it resets the state machine, restores the latest snapshot, and applies the log again up to
+  `applied`. Callers receive no results of these entries.
+- At the start, before `run`, `load_state` uses the applier to restore a snapshot or to continue
+  with stored data, and to replay the log for the comparison.
+
+Invariants:
+
+- Entries are applied in log order, and only up to the index of `advance_to`. Each entry is in the
+  state exactly once.
+- A failing entry is not skipped: if the runner raises, `run` raises and the node stops. But if the
+  cause is a damaged file of a `PersistentStateMachine`, the batch is repeated after a rebuild.
+  RejectEntry is no failure; the runner returns it as the result of its entry.
+- No batch begins while a received snapshot with a higher index waits to be restored.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from typing import BinaryIO, Final
+
+from raftify.core.types import INVALID_INDEX, Entry, EntryType, Snapshot
+from raftify.errors import (
+    Compacted,
+    InvariantViolation,
+    LogTemporarilyUnavailable,
+    MalformedMessage,
+    SnapshotOutOfDate,
+    StateMachineError,
+    StorageCorrupted,
+    StorageError,
+)
+from raftify.latency import Latencies
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.storage.interface import StableStorage
+from raftify.wire.records import CorrectState, SnapshotDescriptor, StateCommand, decode_command
+
+#: `Entry.context` of a proposal without data, which would otherwise look like the empty entry of a
+#: new leader.
+EMPTY_PROPOSAL: Final = b"\x00"
+#: Maximum size of the entries that are read from the log and applied together.
+_BATCH_BYTES: Final = 1 << 20
+#: Maximum number of entries that wait in memory. The applier reads the others from the log.
+_MAX_QUEUED_ENTRIES = 1 << 16
+#: Maximum number of batches that wait in memory. This limits their bytes, because
+#: `RaftConfig.max_committed_size_per_ready` limits the size of one batch.
+_MAX_QUEUED_BATCHES: Final = 16
+#: Seconds until entries that the storage is still fetching are read again.
+FETCH_RETRY_INTERVAL: Final = 0.05
+#: Error numbers if the process or the system has too many open files.
+_NO_FILES: Final = (errno.EMFILE, errno.ENFILE)
+#: Seconds until a snapshot is opened again after such an error.
+_OPEN_RETRY_INTERVAL: Final = 1.0
+
+
+class Applier:
+    """Applies each committed entry once, in log order, and restores received snapshots.
+
+    Args:
+        on_applied: is called after each batch, with its entries and their results.
+        on_restored: is called when a snapshot or stored data has set `applied`.
+    """
+
+    def __init__(
+        self,
+        storage: StableStorage,
+        runner: StateMachineRunner,
+        on_applied: Callable[[Sequence[Entry], Sequence[bytes]], None],
+        on_restored: Callable[[Snapshot], None],
+        logger: logging.Logger,
+        latencies: Latencies,
+    ) -> None:
+        self._latencies = latencies
+        self._storage = storage
+        self._runner = runner
+        self._condition = runner.condition
+        self._on_applied = on_applied
+        self._on_restored = on_restored
+        self._logger = logger
+        #: The last entry that may be applied.
+        self._target = INVALID_INDEX
+        #: No entry is applied until the state has reached this index by a restore.
+        self._pending_snapshot_index = INVALID_INDEX
+        #: A received snapshot that is durable, and is restored next.
+        self._snapshot: Snapshot | None = None
+        self._wake = asyncio.Event()
+        #: Consecutive batches of committed entries, and the number of entries in them.
+        self._queued: deque[list[Entry]] = deque()
+        self._queued_count = 0
+        #: The committed commands of `HashCheck` with their indexes, in log order.
+        self._commands: deque[tuple[int, StateCommand]] = deque()
+        #: The last entry of the batch that is being applied.
+        self._busy_until = INVALID_INDEX
+        #: The last entry that is applied, or that a restored snapshot covers.
+        self.applied = INVALID_INDEX
+        #: Is awaited instead of a restore for a snapshot without a state, before any entry.
+        self.save_first_state: Callable[[Snapshot], Awaitable[None]] | None = None
+
+    def enqueue(self, entries: list[Entry]) -> None:
+        """Offer committed entries that are in memory, to avoid reading them from the log.
+
+        If the queue is full, or the entries would leave a gap in it, they are not queued. The
+        applier then reads them from the log.
+        """
+        first, count = entries[0].index, len(entries)
+        if self._queued:
+            follows = self._queued[-1][-1].index + 1 == first
+        else:
+            follows = self.applied + 1 == first or self._busy_until + 1 == first
+        has_room = len(self._queued) < _MAX_QUEUED_BATCHES
+        if follows and has_room and self._queued_count + count <= _MAX_QUEUED_ENTRIES:
+            self._queued.append(entries)
+            self._queued_count += count
+
+    def add_command(self, index: int, command: StateCommand) -> None:
+        """Call `on_command` when the entries up to `index` are applied, before any later one."""
+        self._commands.append((index, command))
+
+    @property
+    def expects_snapshot(self) -> bool:
+        """True if a received snapshot is about to replace the state."""
+        return self.applied < self._pending_snapshot_index
+
+    @property
+    def has_snapshot(self) -> bool:
+        """True if a received snapshot is durable, and is restored next."""
+        return self._snapshot is not None
+
+    @property
+    def is_disputed(self) -> bool:
+        """True if this member waits for a comparison, because it has disputed an entry."""
+        return self._condition.is_disputed
+
+    @property
+    def is_behind(self) -> bool:
+        """True if entries wait to be applied."""
+        return self.applied < self._target and not self.expects_snapshot
+
+    def advance_to(self, index: int) -> None:
+        """Allow entries up to `index` to be applied. They are committed, and durable here."""
+        if index > self._target:
+            self._target = index
+            self._wake.set()
+
+    def end_after_batch(self) -> None:
+        """Apply nothing after the running or next call of the runner, because the node stops."""
+        self._target = min(self._target, self.applied + 1)
+
+    def pause_for_snapshot(self, index: int) -> None:
+        """Apply nothing until `restore`: a received snapshot is about to replace the log."""
+        self._pending_snapshot_index = max(self._pending_snapshot_index, index)
+        self._queued.clear()
+        self._queued_count = 0
+
+    def restore(self, snapshot: Snapshot) -> None:
+        """Replace the state machine's state by `snapshot`, which is durable now."""
+        self._snapshot = snapshot
+        self.pause_for_snapshot(snapshot.metadata.index)
+        self._wake.set()
+
+    async def restore_initial_snapshot(self, snapshot: Snapshot) -> None:
+        """Restore the latest snapshot when the node starts, before `run`."""
+        self._pending_snapshot_index = snapshot.metadata.index
+        await self._restore(snapshot, is_received=False)
+
+    async def skip_initial_snapshot(self, snapshot: Snapshot) -> None:
+        """Continue after the latest snapshot, whose entries the state machine has stored itself.
+
+        Only the sessions are read from the snapshot, because the state machine does not store them.
+        """
+        if SnapshotDescriptor.decode(snapshot.data).file_id:
+            with await self._open(snapshot) as file:
+                await self._runner.restore_only_sessions(file)
+        self._finish_restore(snapshot)
+
+    def resume(self, index: int) -> None:
+        """Continue after `index`, because a `PersistentStateMachine` has kept that state.
+
+        Call it before `run`.
+        """
+        latest = self._storage.latest_snapshot()
+        metadata = replace(latest.metadata, index=index, term=self._storage.term(index))
+        self._finish_restore(Snapshot(latest.data, metadata))
+
+    def wake(self) -> None:
+        """Let `run` check whether the state must be rebuilt.
+
+        A state machine reports damage by setting an attribute, on any thread. That does not wake
+        `run`, so `PersistentState` calls this method at the next tick.
+        """
+        self._wake.set()
+
+    async def restore_file(self, snapshot: Snapshot, file: BinaryIO) -> None:
+        """Restore the stop snapshot in `file`, before `run`. `snapshot` has its index and term."""
+        await self._runner.restore(snapshot.metadata.index, file)
+        self._finish_restore(snapshot)
+
+    async def replay(self, index: int) -> None:
+        """Apply the committed entries up to `index` when the node starts, before `run`."""
+        self.advance_to(index)
+        while self.is_behind:
+            await self._apply_batch()
+
+    async def run(self, on_command: Callable[[int, StateCommand], Awaitable[None]]) -> None:
+        """Apply entries until cancelled.
+
+        Args:
+            on_command: receives an index and its command when all entries up to it are applied.
+
+        Raises:
+            StateMachineError: the state machine raised an exception.
+            StorageError: the log or a snapshot cannot be read.
+        """
+        self._on_command = on_command
+        while True:
+            await self._wake.wait()
+            self._wake.clear()
+            while self._snapshot is not None or self._can_apply():
+                snapshot, self._snapshot = self._snapshot, None
+                if snapshot is None:
+                    await (self._rebuild() if self._condition.damage else self._apply_batch())
+                elif snapshot.metadata.index >= self.applied:
+                    # A requested snapshot also replaces the state at the same index.
+                    await self._restore(snapshot, is_received=True)
+
+    def _can_apply(self) -> bool:
+        """Return True if entries wait, or a rebuild is needed that no snapshot makes useless."""
+        return self.is_behind or (bool(self._condition.damage) and not self.expects_snapshot)
+
+    async def _rebuild(self) -> None:
+        """Build the state at `applied` again from the latest snapshot and the log."""
+        runner = self._runner
+        snapshot = self._storage.latest_snapshot()
+        damage = self._condition.damage
+        self._logger.error("this node builds its state again; check the disk: %s", damage)
+        index = snapshot.metadata.index
+        try:
+            await runner.restore(0, None)
+            if SnapshotDescriptor.decode(snapshot.data).file_id:
+                with await self._open(snapshot) as file:
+                    await runner.restore(index, file)
+            while index < self.applied:
+                entries = self._storage.entries(index + 1, self.applied + 1, _BATCH_BYTES)
+                while entries:
+                    payloads = [*map(state_machine_payload, entries[: _count_first_term(entries)])]
+                    results = await runner.apply(index + 1, payloads, entries[0].term)
+                    index, entries = index + len(results), entries[len(results) :]
+        except (Compacted, SnapshotOutOfDate, LogTemporarilyUnavailable):
+            # Usually a newer snapshot has replaced this snapshot or these entries. The damage
+            # remains, so `run` begins the rebuild again.
+            await asyncio.sleep(FETCH_RETRY_INTERVAL)
+        else:
+            self._condition.end_rebuild()
+
+    async def _apply_batch(self) -> None:
+        """Apply the next entries. A batch ends with its term, or at a command, which is handled."""
+        low = self.applied + 1
+        try:
+            entries = self._take_queued(low) or self._storage.entries(
+                low, self._target + 1, _BATCH_BYTES
+            )
+        except LogTemporarilyUnavailable:
+            await asyncio.sleep(FETCH_RETRY_INTERVAL)
+            return
+        except Compacted as error:
+            if self.expects_snapshot:
+                return  # a received snapshot has just replaced the log and is restored next
+            raise InvariantViolation(
+                f"entry {low} is to be applied but was compacted: {error}"
+            ) from error
+        command = self._next_command(low)
+        entries = self._cut_batch(entries, command[0] if command else entries[-1].index)
+        self._busy_until = entries[-1].index
+        # Optimized: an ordinary entry needs no call of `state_machine_payload`.
+        payloads = [
+            state_machine_payload(entry)
+            if entry.entry_type or entry.context
+            else entry.data or None
+            for entry in entries
+        ]
+        start = asyncio.get_running_loop().time() if self._latencies.is_on else None
+        try:
+            results = await self._runner.apply(low, payloads, entries[0].term)
+        except StateMachineError as error:
+            if self._condition.damage and isinstance(error.__cause__, StorageCorrupted):
+                return  # `run` rebuilds the state up to `applied`, and then repeats this batch
+            raise StateMachineError(
+                f"{error}. This entry of term {entries[error.index - low].term} is committed and "
+                "cannot be skipped. If it fails on all nodes, make `apply` raise RejectEntry for "
+                "it; otherwise correct the cause on this machine, such as an old release. Then "
+                "start the stopped nodes with their existing data",
+                index=error.index,
+            ) from error.__cause__
+        if start is not None:
+            self._latencies.apply.observe_since(start)
+        if len(results) < len(entries):  # the runner ends a slow or large batch early
+            entries, rest = entries[: len(results)], entries[len(results) :]
+            self._put_back(rest)
+        self.applied = entries[-1].index
+        self._on_applied(entries, results)
+        if command is not None and command[0] == self.applied:
+            await self._on_command(*command)
+
+    def _cut_batch(self, entries: list[Entry], last_index: int) -> list[Entry]:
+        """Return the entries of the first term up to `last_index`, and put the others back."""
+        count = min(_count_first_term(entries), last_index + 1 - entries[0].index)
+        if count == len(entries):
+            return entries
+        self._put_back(entries[count:])
+        return entries[:count]
+
+    def _next_command(self, low: int) -> tuple[int, StateCommand] | None:
+        """Return the first command from index `low` on, and drop the earlier commands.
+
+        The earlier commands were handled already, or a snapshot or the start has skipped them.
+        """
+        while self._commands and self._commands[0][0] < low:
+            self._commands.popleft()
+        return self._commands[0] if self._commands else None
+
+    def _put_back(self, entries: list[Entry]) -> None:
+        """Queue entries that were taken but not applied, unless a snapshot will replace them."""
+        if self._pending_snapshot_index < entries[0].index:
+            self._queued.appendleft(entries)
+            self._queued_count += len(entries)
+
+    def _take_queued(self, low: int) -> list[Entry] | None:
+        """Return the queued entries that start at `low`, if all of them may be applied."""
+        while self._queued:
+            if self._queued[0][0].index == low and self._queued[0][-1].index > self._target:
+                return None
+            entries = self._queued.popleft()
+            self._queued_count -= len(entries)
+            if entries[0].index == low:
+                return entries
+        return None
+
+    async def _restore(self, snapshot: Snapshot, *, is_received: bool) -> None:
+        """Replace the state by a snapshot of the storage. A snapshot without a file has no state.
+
+        Args:
+            is_received: the leader has just sent the snapshot, so it repairs a wrong state.
+        """
+        index = snapshot.metadata.index
+        if SnapshotDescriptor.decode(snapshot.data).file_id:
+            try:
+                file = await self._open(snapshot)
+            except SnapshotOutOfDate:
+                if self._pending_snapshot_index > index:
+                    return  # a newer snapshot has replaced this one and is restored next
+                raise
+            with file:
+                await self._runner.restore(index, file)
+            if is_received:
+                self._condition.replace_by_leader_snapshot()
+        elif self.save_first_state is not None:
+            await self.save_first_state(snapshot)
+        self._finish_restore(snapshot)
+
+    async def _open(self, snapshot: Snapshot) -> BinaryIO:
+        """Open the file of a snapshot. Wait while the process cannot open any file."""
+        while True:
+            try:
+                return self._storage.open_snapshot(snapshot)
+            except StorageError as error:
+                cause = error.__cause__
+                if not isinstance(cause, OSError) or cause.errno not in _NO_FILES:
+                    raise
+                self._logger.warning("restoring a snapshot must wait: %s", error)
+            await asyncio.sleep(_OPEN_RETRY_INTERVAL)
+
+    def _finish_restore(self, snapshot: Snapshot) -> None:
+        """Continue after the index of `snapshot`, and call `on_restored`."""
+        # The pause of the snapshot's writer is an estimate until this node has measured a pause.
+        pause_ms = SnapshotDescriptor.decode(snapshot.data).pause_ms
+        if self._runner.snapshot_pause is None and pause_ms:
+            self._runner.snapshot_pause = pause_ms / 1000
+        self.applied = snapshot.metadata.index
+        self._target = max(self._target, self.applied)
+        self._on_restored(snapshot)
+
+
+async def read_log(storage: StableStorage, after: int, last: int) -> AsyncIterator[list[Entry]]:
+    """Yield the entries after the index `after` up to `last`, in batches."""
+    while after < last:
+        try:
+            entries = storage.entries(after + 1, last + 1, _BATCH_BYTES)
+        except LogTemporarilyUnavailable:
+            await asyncio.sleep(FETCH_RETRY_INTERVAL)
+            continue
+        yield entries
+        after = entries[-1].index
+        await asyncio.sleep(0)  # a long log must not block the event loop
+
+
+def agreed_state(entry: Entry, *, needs_majority: bool = True) -> CorrectState | None:
+    """Return the command in `entry` if it has a digest on which a majority has agreed.
+
+    Args:
+        needs_majority: if False, also return a command with the digest of only the leader.
+    """
+    if entry.context and not entry.entry_type and entry.context != EMPTY_PROPOSAL:
+        with suppress(MalformedMessage):  # all nodes ignore such an entry
+            command = decode_command(entry.context)
+            if isinstance(command, CorrectState):
+                return None if needs_majority and command.install_snapshot else command
+    return None
+
+
+def state_machine_payload(entry: Entry) -> bytes | None:
+    """Return the data that the state machine applies for `entry`, or None if there is none.
+
+    Configuration changes, internal commands and the empty entries of new leaders are not passed to
+    the state machine.
+    """
+    if entry.entry_type is not EntryType.NORMAL:
+        return None
+    if not entry.context:
+        return entry.data or None
+    return b"" if entry.context == EMPTY_PROPOSAL else None
+
+
+def _count_first_term(entries: Sequence[Entry]) -> int:
+    """Return how many of the entries have the term of the first one."""
+    term = entries[0].term
+    if entries[-1].term == term:
+        return len(entries)
+    return sum(entry.term == term for entry in entries)

@@ -1,0 +1,590 @@
+"""HashCheck: detects members whose state machines have diverged (decision 23).
+
+Raft makes the logs equal, but not the states. An `apply` that is not deterministic, a release that
+changes `apply`, or a bad disk gives members different states without any error. So the members
+compare digests (hashes) of their states at a common log index. The leader starts a comparison once
+per `Config.state_check_interval`, or more rarely if the digest of a `PersistentStateMachine` is
+slow. The interval counts from the last comparison of any leader, so leader changes neither prevent
+nor multiply comparisons. The files of a persistent state can be damaged, so a new leader of such a
+state compares earlier: after 10 s, or at once if it has computed no digest since its start. A state
+machine without a digest is not compared. `PositionCheck` uses the same entries for a quicker check.
+
+Example: the leader appends `CompareStates` as entry 7. Each member computes its digest directly
+after entry 7, and the leader asks for the digests. Nodes 1 and 3 answer A, and node 2 answers B.
+The leader appends `CorrectState(7, A)`. When node 2 applies that entry, it sees that its state is
+wrong. An agreed digest is appended also if no member differs, so that a later start can check it.
+
+The reaction of a member with another digest depends on the case:
+
+- A majority of the voters has agreed: the member creates the file `DIVERGED` for its next start,
+  and stops with StateDiverged. With `Config.accept_state_difference_until` it continues instead.
+  A `PersistentStateMachine` always waits for a leader's snapshot, as the likely cause is its disk.
+- There is no majority for a persistent state: the leader appends `RebuildStates`. Each member
+  builds its state again from its own snapshot and log, which have checksums. The members then
+  compare again. If they still differ, the next case applies.
+- No majority is possible: the leader's digest counts. The member creates `DIVERGED`, requests the
+  leader's snapshot, and still applies entries. If it becomes the leader first, its own state
+  counts. If missing answers could still give a majority, the next comparison decides.
+
+At the start, `check_replay` applies the log up to the last digest of a majority, and compares. A
+difference that is not accepted stops the node. But if `DIVERGED` exists already and there are other
+voters, the node starts and waits for a leader's snapshot. A persistent state is not compared at the
+start, because its digest reads all data. For such a state, only `DIVERGED` decides.
+
+A node that differs from the majority and waits for a leader's snapshot applies no entries, but
+still votes. It stops if no snapshot arrives within `Config.snapshot_timeout`.
+
+Invariants:
+
+- A digest describes the state after exactly the `CompareStates` entry. A member that has no digest
+  for that index is not judged, except by `DIVERGED` at its start.
+- A member that stops or needs a snapshot first marks its state as wrong in `StateCondition`. That
+  stops its queries and snapshots.
+- A wrong state changes no log entry and no vote, so the member keeps its log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Final
+
+from raftify.concurrency.tasks import Deadline
+from raftify.core.types import Entry
+from raftify.errors import (
+    DeadlineExceeded,
+    LeaderTransferring,
+    NodeStopped,
+    NotLeader,
+    ProposalDropped,
+    QueryFailed,
+    RaftifyError,
+    Rejected,
+    StateDiverged,
+    StorageError,
+)
+from raftify.node.apply.applier import Applier, agreed_state, read_log
+from raftify.node.apply.condition import StateVerdict
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.context import NodeContext
+from raftify.node.leader_client import LeaderClient
+from raftify.node.leader_transfer import LeaderTransfer
+from raftify.peers import label_of
+from raftify.state_machine import PersistentStateMachine
+from raftify.wire.records import (
+    CompareStates,
+    CorrectState,
+    RebuildStates,
+    StateCommand,
+    encode_command,
+)
+from raftify.wire.report import RunningState
+
+#: Number of comparisons for which this node remembers its digest.
+_MAX_DIGESTS: Final = 16
+#: Seconds until the leader's snapshot is requested again.
+_REQUEST_INTERVAL: Final = 1.0
+#: The interval of comparisons is at least this multiple of the time that the digest of a persistent
+#: state takes. So these digests use at most about 2 % of the time.
+_PAUSE_FACTOR: Final = 50
+#: Seconds between the last comparison and the first one of a new leader with a persistent state.
+_NEW_LEADER_PAUSE: Final = 10.0
+_CAUSES: Final = (
+    "Probably `apply` or `digest` was changed in this release, or is not deterministic (clocks, "
+    "random numbers, the order of a set), or a read has changed the state"
+)
+
+
+class HashCheck:
+    """Starts comparisons while this node leads, and checks this node's state against them."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        applier: Applier,
+        members: LeaderClient,
+        transfer: LeaderTransfer,
+    ) -> None:
+        self._config = context.config
+        self._applier = applier
+        self._transfer = transfer
+        self._files = context.storage.restart_files()
+        self._state = context.state
+        self._raw = context.raw
+        self._members = members
+        self._background = context.background
+        self._logger = context.logger
+        self._interval = context.config.state_check_interval
+        self._timeout = context.config.proposal_timeout
+        self._runner = runner
+        self._condition = runner.condition
+        self._executor = context.loop_executor
+        self._storage = context.storage
+        self._storage_worker = context.executors.storage
+        #: Digests by the index of the comparison. They are empty if they could not be computed.
+        self._digests: dict[int, bytes] = {}
+        #: The time of the event loop at the last comparison of any leader, or at the first tick.
+        self._last_time: float | None = None
+        #: The term of the last comparison. It is 0 after the start, and after `RebuildStates`.
+        self._compared_term = 0
+        self._comparing: asyncio.Task[None] | None = None
+        #: This node has applied `RebuildStates`, and no comparison of digests has had a result
+        #: since then. Another rebuild would not change anything.
+        self._has_rebuilt = False
+        #: The last `PersistentStateMachine.disputed_index` that this node has handled, or the
+        #: applied index at `dispute_position`. Only a later comparison ends the dispute.
+        self._disputed_index = 0
+        #: The running digest of a `PersistentStateMachine`, by the index of its comparison.
+        self._running: dict[int, asyncio.Future[bytes]] = {}
+        #: The end of the log at the start. Applying the entries up to it is a replay.
+        self._start_index = context.storage.last_index()
+
+    # -- on the leader ----------------------------------------------------------------------
+
+    def on_tick(self) -> None:
+        """Start a comparison if one is due.
+
+        A comparison is also needed without new entries, because a member may have been restarted
+        with a wrong state. A cluster with one member needs it, too: a later start compares its
+        replay with the digest in the log.
+        """
+        state = self._state
+        now = asyncio.get_running_loop().time()
+        if self._last_time is None or self._running:
+            self._last_time = now
+        if not (state.is_leader and self._interval and self._runner.has_digest):
+            return
+        is_busy = self._running or (self._comparing is not None and not self._comparing.done())
+        if not is_busy and now >= self._last_time + self._pause():
+            self._last_time = now
+            self._compared_term = state.term
+            self._comparing = asyncio.create_task(self._compare())
+            self._background.add(self._comparing, "compare the states of the members")
+
+    def _pause(self) -> float:
+        """Return the seconds between the last comparison of any leader and the next one."""
+        state = self._state
+        pause = self._interval
+        if self._runner.persistent is not None and len(state.membership.peers) > 1:
+            if not self._compared_term:
+                return 0.0
+            if self._compared_term != state.term:
+                pause = min(pause, _NEW_LEADER_PAUSE)
+        return max(pause, _PAUSE_FACTOR * self._runner.digest_seconds)
+
+    async def _compare(self) -> None:
+        """Run one comparison: append its entry, collect the digests, and publish the result."""
+        with suppress(NotLeader, LeaderTransferring):  # the next leader compares
+            index = await self.append(CompareStates())
+            if self._runner.persistent is not None:
+                # This digest can take minutes. The other members need about as long as this node,
+                # so they are asked when this node's digest is finished.
+                await self.digest_at(index, timeout=self._config.snapshot_timeout)
+            peers = self._state.membership.peers
+            found = await asyncio.gather(*(self.ask(i, index) for i in peers))
+            digests = {i: digest for i, digest in zip(peers, found, strict=True) if digest}
+            if digests and (result := self.judge(index, digests)):
+                await self.append(result)
+
+    async def append(self, command: StateCommand) -> int:
+        """Append `command` to the log, and return its index without waiting for the commit."""
+
+        def propose(future: asyncio.Future[int], _deadline: float) -> None:
+            _, index = self._raw.propose_batch([Entry(context=encode_command(command))])
+            future.set_result(index)
+
+        return await self._executor.submit(propose, self._timeout)
+
+    async def ask(self, node_id: int, index: int) -> bytes:
+        """Return the digest of a member, or b"" if it does not answer."""
+        try:
+            async with self._members.connect(node_id) as member:
+                timeout = self._timeout + 2 * self._runner.digest_seconds
+                return await member.state_digest(index, timeout=timeout)
+        except RaftifyError as error:
+            self._logger.debug("node %d sent no digest of its state: %s", node_id, error)
+            return b""
+
+    def majority_of(self, digests: Mapping[int, bytes], *, further_votes: int = 0) -> bytes:
+        """Return the digest that more than half of the voters have, or b"" if there is none."""
+        voters = self._state.membership.conf_state.voters
+        for digest in digests.values():
+            if 2 * (sum(digests.get(i) == digest for i in voters) + further_votes) > len(voters):
+                return digest
+        return b""
+
+    def judge(
+        self, index: int, digests: Mapping[int, bytes], *, is_position: bool = False
+    ) -> CorrectState | RebuildStates | None:
+        """Choose the correct digest, and log any difference. Return the command to append, if any.
+
+        Args:
+            digests: the digests at `index` by node id, of the members that have sent one.
+            is_position: they are positions; see `PositionCheck`.
+        """
+        state = self._state
+        is_persistent = self._runner.persistent is not None
+        missing = [i for i in state.membership.conf_state.voters if i not in digests]
+        own = digests.get(state.node_id)
+        result: CorrectState | RebuildStates | None = None
+        if correct := self.majority_of(digests):
+            # An agreed digest is appended also if all members have it, because a replay needs it.
+            result = CorrectState(index, correct, is_position=is_position)
+            action = "install a leader's snapshot" if is_persistent else "stop"
+            text = f"The nodes {_others(digests, correct)} differ from the majority and {action}"
+        elif len({*digests.values()}) == 1:
+            return None
+        elif is_persistent and not self._has_rebuilt:
+            result = RebuildStates()
+            text = "There is no majority, so each member builds its state again from its own log"
+        elif is_position:
+            # A damaged disk can lose the effects of entries, but cannot add them.
+            result = CorrectState(index, max(digests.values()), is_position=True)
+            nodes = _others(digests, result.digest)
+            text = f"The nodes {nodes} lack entries, and install a leader's snapshot"
+        elif own and not self.majority_of(digests, further_votes=len(missing)):
+            result = CorrectState(index, own, install_snapshot=True)
+            nodes = _others(digests, own)
+            text = f"There is no majority, so the nodes {nodes} install the leader's snapshot"
+        else:
+            text = f"The next comparison decides, because the nodes {missing} did not answer"
+        if len({*digests.values()}) > 1:
+            state.state_differences += 1
+            kind = "position" if is_position else "digest"
+            found = ", ".join(
+                f"{label_of(state.membership, i)} has {kind} {digests[i].hex()}"
+                for i in sorted(digests)
+            )
+            advice = "Check their disks" if is_persistent else _CAUSES
+            self._logger.error(
+                "the state machines differ at index %d: %s. %s. %s", index, found, text, advice
+            )
+        return result
+
+    # -- on each member ---------------------------------------------------------------------
+
+    async def digest_at(self, index: int, *, timeout: float) -> bytes:
+        """Return the digest after the comparison at `index`; see `NodeApi.state_digest`."""
+        await self._state.wait_until(
+            lambda: (
+                index in self._digests
+                or (self._state.applied > index and index not in self._running)
+            ),
+            timeout=timeout,
+            what=f"the comparison at index {index}",
+        )
+        return self._digests.get(index, b"")
+
+    async def apply(self, index: int, command: StateCommand) -> None:
+        """Handle a command in the log. The state machine has applied all entries before `index`.
+
+        Raises:
+            StateDiverged: the state of this node differs from that of the majority.
+        """
+        machine = self._runner.persistent
+        is_new = index > self._start_index
+        match command:
+            case CompareStates(is_position=True):
+                self._remember(index, machine.position if machine and not machine.damage else b"")
+            case CompareStates():
+                if is_new:
+                    self._last_time = asyncio.get_running_loop().time()
+                    self._compared_term = self._state.term
+                if machine is None:
+                    self._remember(index, await self.compute(index))
+                else:
+                    await self._start_digest(machine, index)
+            case RebuildStates() if machine is not None and is_new:
+                self._has_rebuilt = True
+                self._compared_term = 0
+                self._condition.request_rebuild("the members differ, and no state has a majority")
+            case CorrectState():
+                await self._check_result(command)
+
+    def on_applied(self) -> None:
+        """Begin a dispute if the state machine has disputed one of the entries just applied.
+
+        Call it before the reads that wait for these entries continue.
+        """
+        machine = self._runner.persistent
+        if machine is None or machine.disputed_index <= self._disputed_index:
+            return
+        self._disputed_index = machine.disputed_index
+        if self._condition.verdict is not StateVerdict.TRUSTED:
+            return
+        self._condition.begin_dispute()
+        if self._disputed_index > self._start_index:  # otherwise it may be an old, settled dispute
+            self._state.state_differences += 1
+            self._logger.error(
+                "%s has rejected entry %d, because the leader has computed it on another state. "
+                "One of the two has a wrong state, so the members compare their states",
+                self._state.label, self._disputed_index,
+            )  # fmt: skip
+
+    def dispute_position(self) -> None:
+        """Begin a dispute, because this trusted state has another position than the leader's."""
+        state = self._state
+        self._disputed_index = state.applied
+        self._condition.begin_dispute()
+        state.state_differences += 1
+        self._logger.error(
+            "%s has loaded a state with another position than the leader's. One of the two has a "
+            "wrong state, so the members compare their states",
+            state.label,
+        )
+
+    async def _check_result(self, command: CorrectState) -> None:
+        """Compare this node's digest with the correct one, and react to a difference."""
+        if not command.is_position:
+            self._has_rebuilt = False
+        own = self._digests.get(command.index, b"")
+        if not own:
+            return
+        if own == command.digest:
+            self._condition.verify_position()
+            if self._condition.is_disputed and command.index > self._disputed_index:
+                self._condition.end_dispute()
+                self._state.notify()  # `read_index` waits for the verdict
+        elif command.install_snapshot:
+            self._logger.error(
+                "the state of %s differed from the leader's at index %d: it installs the "
+                "leader's snapshot",
+                self._state.label,
+                command.index,
+            )
+            self._condition.differ_from_leader()
+            await self._set_diverged(has_diverged=True)
+            self._background.add(
+                asyncio.create_task(self._follow_leader()), "install the leader's snapshot"
+            )
+        elif self._runner.persistent is not None:
+            reason = f"its state at index {command.index} differs from the majority's"
+            error = StateDiverged(reason, index=command.index)
+            self._condition.differ_from_majority(error)
+            await self._replace_state(error)
+        elif not self.is_accepted(command.index):
+            self._condition.differ_from_majority(self._error(command.index))
+            await self._set_diverged(has_diverged=True)
+            raise self._error(command.index)
+
+    def _remember(self, index: int, digest: bytes) -> None:
+        """Store this node's digest at `index`, and wake the callers of `digest_at`."""
+        self._digests[index] = digest
+        if len(self._digests) > _MAX_DIGESTS:
+            del self._digests[min(self._digests)]
+        self._state.notify()
+
+    async def _start_digest(self, machine: PersistentStateMachine, index: int) -> None:
+        """Begin the digest of a persistent state, which finishes on the snapshot thread.
+
+        Such a digest reads the whole state. So the node computes none while it replays old entries,
+        and none while the previous digest is still running.
+        """
+
+        def on_done(future: asyncio.Future[bytes]) -> None:
+            # `on_restored` has removed the index if a snapshot has replaced the state meanwhile.
+            is_valid = self._running.pop(index, None) is not None and not future.cancelled()
+            error = None if future.cancelled() else future.exception()
+            if error is not None and self._state.running is RunningState.RUNNING:
+                self._logger.warning("cannot compare the state of this node: %s", error)
+            self._remember(index, future.result() if is_valid and error is None else b"")
+
+        if self._running or index <= self._start_index or not self._runner.has_digest:
+            self._remember(index, b"")
+            return
+        try:
+            self._running[index] = await self._runner.start_digest(machine)
+        except Exception as error:  # noqa: BLE001 - a comparison must not stop the node
+            self._logger.warning("cannot compare the state of this node: %s", error)
+            self._remember(index, b"")
+        else:
+            self._running[index].add_done_callback(on_done)
+
+    async def check_replay(self) -> None:
+        """At the start, apply the log up to the last agreed digest, and compare the state with it.
+
+        A `PersistentStateMachine` is not compared, because its digest reads the whole state.
+
+        Raises:
+            StateDiverged: the state differs. If the previous process has ended with this error,
+                too, and there are other members, `run_applier` repairs the state instead.
+        """
+        condition, state = self._condition, self._state
+        if not self._runner.has_digest:
+            return
+        condition.begin_check()
+        if self._files is not None:
+            exists = await self._storage_worker.run(self._files.has_diverged)
+            condition.note_diverged_file(exists=exists)
+        other_voters = {*state.membership.conf_state.voters} - {state.node_id}
+        can_repair = condition.has_diverged_file and bool(other_voters)
+        if self._runner.persistent is not None:
+            if can_repair:  # the state was built from a snapshot that may have the difference
+                reason = "its state differs from the majority's since before this start"
+                condition.differ_from_majority(StateDiverged(reason, index=state.applied))
+                return
+        elif (
+            (agreed := await self._last_agreed_state(needs_majority=not can_repair))
+            and await self._differs(agreed)
+            and not self.is_accepted(agreed.index)
+        ):
+            error = self._error(agreed.index)
+            condition.differ_from_majority(error)
+            if can_repair:
+                return
+            await self._set_diverged(has_diverged=True)
+            raise error
+        await self._set_diverged(has_diverged=False)
+        condition.pass_check()
+
+    async def _last_agreed_state(self, *, needs_majority: bool) -> CorrectState | None:
+        """Return the last digest of a majority among the entries that the state lacks.
+
+        The compared index must be committed, because the replay may apply only committed entries.
+
+        Args:
+            needs_majority: if False, a leader's digest counts, too. It may be the cause of the
+                file `DIVERGED`.
+        """
+        storage = self._storage
+        last = None
+        start = max(self._state.applied, self._runner.stored_index)
+        commit = storage.initial_state().hard_state.commit
+        async for entries in read_log(storage, start, storage.last_index()):
+            for entry in entries:
+                agreed = agreed_state(entry, needs_majority=needs_majority)
+                if agreed is not None and agreed.index <= commit:
+                    last = agreed
+        return last
+
+    async def _differs(self, agreed: CorrectState) -> bool:
+        """Apply the log up to the index of `agreed`, and return True if the digest differs there.
+
+        If this node cannot compute its digest at that index, the file `DIVERGED` decides.
+        """
+        own = b""
+        if agreed.index >= self._state.applied:
+            await self._applier.replay(agreed.index)
+            own = await self.compute(agreed.index)
+        return own != agreed.digest if own else self._condition.has_diverged_file
+
+    def is_accepted(self, index: int) -> bool:
+        """Return True if the operator has accepted a difference at `index`, and log that."""
+        # A setting beyond the end of the log has no effect, because it would also accept future
+        # differences.
+        until = self._config.accept_state_difference_until
+        if is_accepted := index <= until <= self._storage.last_index():
+            self._logger.warning(
+                "%s accepts that its state differs from the agreed one at index %d, because "
+                "of Config.accept_state_difference_until",
+                self._state.label, index,
+            )  # fmt: skip
+        return is_accepted
+
+    def _error(self, index: int) -> StateDiverged:
+        """Return the error for a difference from the majority, with the operator's choices."""
+        return StateDiverged(
+            f"the state of {self._state.label} at index {index} differs from the one that the "
+            f"members agreed on. {_CAUSES}. The log is intact: start the previous release or a "
+            "corrected one. If the state still differs then, the node installs the snapshot of a "
+            "leader. If the difference is intended, start all members with "
+            f"Config(accept_state_difference_until={self._storage.last_index()})",
+            index=index,
+        )
+
+    async def _set_diverged(self, *, has_diverged: bool) -> None:
+        """Create or delete the file `DIVERGED`. A failure is only logged."""
+        if self._files is not None and has_diverged != self._condition.has_diverged_file:
+            self._condition.note_diverged_file(exists=has_diverged)
+            try:
+                await self._storage_worker.run(self._files.set_diverged, has_diverged=has_diverged)
+            except StorageError as error:
+                self._logger.warning("cannot record the result of a comparison: %s", error)
+
+    # -- repair -----------------------------------------------------------------------------
+
+    async def run_applier(self) -> None:
+        """Run the applier until cancelled. First repair a state that `check_replay` found wrong."""
+        if (error := self._condition.divergence) is not None:
+            await self._replace_state(error)
+        await self._applier.run(self.apply)
+
+    async def _replace_state(self, error: StateDiverged) -> None:
+        """Wait in the applier's task for a leader's snapshot, which the applier restores next.
+
+        The node votes meanwhile, but answers no query and takes no snapshot. It may win an
+        election, because its log can be the only complete one. It then transfers the leadership.
+
+        Raises:
+            StateDiverged: `error`, if no snapshot arrives within `Config.snapshot_timeout`.
+        """
+        state, applier = self._state, self._applier
+        self._logger.error("%s waits for the snapshot of a leader: %s", state.label, error)
+        await self._set_diverged(has_diverged=True)
+        deadline = Deadline(self._config.snapshot_timeout)
+        while not applier.has_snapshot:
+            if not deadline.remaining():
+                raise error
+            if not state.is_leader:
+                await self._request_snapshot()
+            else:
+                await self._transfer.transfer_to_best()
+            with suppress(DeadlineExceeded):
+                await state.wait_until(
+                    lambda: applier.has_snapshot, timeout=_REQUEST_INTERVAL, what="the snapshot"
+                )
+        # The leader's snapshot is durable, so a start after a crash would restore it, too.
+        await self._set_diverged(has_diverged=False)
+
+    async def _follow_leader(self) -> None:
+        """Request the leader's snapshot until it has replaced a state that differs from it.
+
+        If this node becomes the leader first, its own state counts, because no majority has agreed
+        on another state.
+        """
+        state = self._state
+        while self._condition.verdict is StateVerdict.DIFFERS_FROM_LEADER:
+            if state.is_leader:
+                self._condition.trust_as_leader()
+                state.notify()  # `read_index` waits for the verdict
+                break
+            await self._request_snapshot()
+            try:
+                await state.wait_until(
+                    lambda: state.is_leader, timeout=_REQUEST_INTERVAL, what="the leadership"
+                )
+            except DeadlineExceeded:
+                continue
+            except NodeStopped:
+                return
+        if not self._condition.is_wrong:
+            await self._set_diverged(has_diverged=False)
+
+    async def _request_snapshot(self) -> None:
+        # The request is rejected while there is no leader, or a snapshot is on its way.
+        with suppress(Rejected, DeadlineExceeded):
+            await self._executor.call(self._raw.request_snapshot, self._timeout)
+
+    def on_restored(self) -> None:
+        """Forget the digests and the verified position of the state that was just replaced."""
+        self._condition.note_loaded_position()
+        self._digests.clear()
+        self._running.clear()
+
+    async def compute(self, index: int) -> bytes:
+        """Return the digest of the current state, which is that of `index`, or b"" without one."""
+        if not self._runner.has_digest or index < self._runner.stored_index:
+            return b""
+        try:
+            return await self._runner.digest(index)
+        except (QueryFailed, ProposalDropped) as error:
+            if not isinstance(error.__cause__, NotImplementedError):
+                self._logger.warning("cannot compare the state of this node: %s", error)
+            return b""
+
+
+def _others(digests: Mapping[int, bytes], correct: bytes) -> list[int]:
+    """Return the ids of the members whose digest is not `correct`."""
+    return sorted(i for i, digest in digests.items() if digest != correct)

@@ -1,0 +1,776 @@
+"""StateMachineRunner: calls the user's state machine, on its thread or on the event loop.
+
+The user's methods are not thread-safe, and they can be slow, block or raise. The applier, the
+snapshots, the queries and the digests (hashes with which the members compare their states) all need
+them, and heartbeats must continue meanwhile. So these calls go through this class, which holds one
+lock during a call. Plain functions run on the state machine's thread. Coroutine functions run on
+the event loop.
+
+Example: the applier passes the entries 7 to 500, and a query arrives. After 20 ms, `apply` has
+reached entry 90, and returns the results so far. The query gets the lock, and sees the state at
+index 90. The applier then passes the entries from 91 on.
+
+The runner also adds the parts that the user's code does not see:
+
+- It passes the entries of sessions through the `SessionTable`, so that a repeated request gets its
+  stored result and is not applied again. If the table was ever used, a snapshot begins with it.
+- It omits the entries that a state machine with `applied_index` has stored already.
+- It repeats `apply`, `reset` and `read_snapshot` of a `PersistentStateMachine` while they raise
+  StorageFull, until the node stops. It repeats no other call.
+- It converts exceptions. RejectEntry in `apply` becomes the result of that entry, and any other
+  exception there becomes StateMachineError. Those of `restore` and `snapshot` become
+  StateMachineError, too, but NodeStopped and most StorageErrors pass unchanged. An exception in a
+  query becomes QueryFailed, which does not stop the node.
+
+Invariants:
+
+- The calls do not overlap. If the caller of a read or a snapshot is cancelled, the lock is held
+  until the thread has returned. But `write_snapshot` and `start_digest` can return a function for
+  the slow part of their work. That function runs beside other calls, on the snapshot thread.
+- After an `apply` or `restore` that raised or was cancelled, the state is incomplete. Reads and
+  snapshots of it fail.
+- A query waits while the state differs from that of other members, or the start has not yet checked
+  that (`StateCondition` knows it). A digest does not wait, because that check needs it. A read that
+  does not wait fails while a `PersistentStateMachine` has damaged files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import io
+import traceback
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import ExitStack, asynccontextmanager, suppress
+from functools import partial
+from hashlib import blake2b
+from pathlib import Path
+from typing import BinaryIO, Final, ParamSpec, TypeVar
+
+from raftify.callers import SESSION_PREFIX
+from raftify.concurrency.threads import Executors
+from raftify.core.types import SnapshotMetadata
+from raftify.errors import (
+    ConfigError,
+    NodeStopped,
+    ProposalDropped,
+    QueryFailed,
+    RejectEntry,
+    StateMachineError,
+    StorageCorrupted,
+    StorageError,
+    StorageFull,
+)
+from raftify.errors.reasons import decode_reason, encode_reason
+from raftify.node.apply.call_lock import CallLock
+from raftify.node.apply.condition import StateCondition
+from raftify.node.state import StateMachineCall
+from raftify.sessions import Rejection, SessionTable, file_header, split_snapshot
+from raftify.state_machine import (
+    AbstractStateMachine,
+    BinaryWriter,
+    PersistentStateMachine,
+    StreamingStateMachine,
+    has_default_encode,
+    service_attributes,
+)
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+#: Size of the chunks in which the bytes of a snapshot are written to its file.
+_WRITE_BYTES: Final = 1 << 20
+#: `apply` returns the results so far after this many seconds. The callers that wait for the first
+#: entries, and the shutdown of the node, then do not have to wait for the rest of the batch.
+_BATCH_SECONDS: Final = 0.02
+#: `apply` also returns when the results have this many bytes. The size of a batch does not limit
+#: their memory, because an entry can be much smaller than its result.
+_RESULT_BYTES: Final = 1 << 20
+#: Seconds after which coroutines yield to the event loop.
+_LOOP_SHARE_SECONDS: Final = 0.002
+#: Seconds after which `query_some` starts no further query.
+_QUERY_SECONDS: Final = 0.002
+#: Minimum seconds until a call is repeated after StorageFull. If the failed call took longer, the
+#: pause is as long as that call.
+_SPACE_RETRY_SECONDS: Final = 0.2
+#: The reads with which `HashCheck` checks the state. All other reads wait for the result of
+#: that check, the `StateVerdict`. These reads must not, because they produce the result.
+_DIGEST_OPERATIONS: Final = ("digest", "start_digest")
+
+
+class _NoSpace(Exception):
+    """A persistent state machine has raised StorageFull. The call is repeated after a pause."""
+
+
+class StateMachineRunner:
+    """The only caller of the user's state machine, except for the last call, `close`."""
+
+    def __init__(self, state_machine: AbstractStateMachine, executors: Executors) -> None:
+        self.state_machine = state_machine
+        self.attributes = service_attributes(state_machine)
+        #: The same object if it is a `PersistentStateMachine`, otherwise None.
+        self.persistent = (
+            state_machine if isinstance(state_machine, PersistentStateMachine) else None
+        )
+        #: The node sets this event when it stops. A call then no longer waits for disk space.
+        self.is_stopping = asyncio.Event()
+        #: Seconds for which the latest snapshot stopped `apply`, and that it took in total. None if
+        #: they are not known.
+        self.snapshot_pause: float | None = None
+        self.snapshot_seconds: float | None = None
+        #: Seconds that the last digest of a `PersistentStateMachine` took.
+        self.digest_seconds = 0.0
+        #: The result of `applied_index` at the start, or 0. Until the applier has reached this
+        #: entry again, the state is newer than `NodeState.applied`. A restore resets it.
+        self.stored_index = 0
+        #: The state machine keeps its state on a disk: it is `persistent`, or has `applied_index`.
+        self.has_own_files = self.persistent is not None
+        self.condition = StateCondition(self.persistent)
+        #: The number of reads that wait for the running call.
+        self.waiting_reads = 0
+        self.sessions = SessionTable(state_machine)
+        self._worker = executors.machine
+        self._writer = executors.writer
+        self._lock = CallLock()
+        #: The call that holds the lock, or the previous call while the lock is free.
+        self._call = StateMachineCall(state_machine)
+        self._apply_is_async = inspect.iscoroutinefunction(state_machine.apply)
+        #: While an entry waits for space: the results of the earlier entries of its batch, and its
+        #: data. The sessions have processed its header already, and must not do that twice.
+        self._interrupted: tuple[list[bytes], bytes] | None = None
+
+    # -- changes of the state ---------------------------------------------------------------
+
+    async def apply(
+        self, first_index: int, payloads: Sequence[bytes | None], term: int = 0
+    ) -> list[bytes]:
+        """Apply consecutive entries; return their results.
+
+        The call can apply only the first entries, for example if they take long or have large
+        results. The list is shorter then, and the caller passes the other entries again.
+
+        Args:
+            payloads: the data of the entries from `first_index` on. None stands for an entry that
+                the state machine does not receive. Its result is empty.
+            term: the term of all these entries.
+
+        Raises:
+            StateMachineError: the state machine raised an exception other than RejectEntry.
+        """
+        async with self._lock:
+            self._set_call("apply")
+            self.condition.begin_apply()
+            self._interrupted = None
+            self.state_machine.entry_term = term
+            if first_index <= self.stored_index:
+                results = self._omit(first_index, payloads[: self.stored_index + 1 - first_index])
+            elif self._apply_is_async:
+                with self._call:
+                    results = await self._apply_on_loop(first_index, payloads)
+            else:
+                results = await self._run_until_space(self._apply_plain, first_index, payloads)
+            self.condition.end_apply()
+            return results
+
+    def _omit(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        """Update only the sessions, for entries that the state machine has stored already."""
+        results = []
+        for index, payload in enumerate(payloads, first_index):
+            self.state_machine.entry_index = index
+            results.append(self.sessions.omit(payload or b""))
+        return results
+
+    async def restore(self, index: int, file: BinaryIO | None) -> None:
+        """Replace the state by the one in `file`. None resets a persistent state machine."""
+        async with self._lock:
+            self._set_call("restore")
+            self.condition.begin_restore()
+            self.state_machine.entry_index = index
+            self.stored_index = 0
+            await self._guard("restore", index, self._restore(file))
+            self.condition.end_restore()
+
+    def _read_sessions(self, file: BinaryIO) -> BinaryIO:
+        """Read the sessions from a snapshot file; return its remaining part. This can block."""
+        table, rest = split_snapshot(file)
+        self.sessions.restore(table)
+        return rest
+
+    async def restore_only_sessions(self, file: BinaryIO) -> None:
+        """Restore the sessions for a state machine that has its state in its own files already."""
+        await self._worker.run(self._read_sessions, file)
+
+    async def read_applied_index(self, last_index: int) -> None:
+        """Ask the state machine for `applied_index`, and set `stored_index` and `has_own_files`.
+
+        Args:
+            last_index: the last entry of this node's log.
+
+        Raises:
+            StateMachineError: the state contains entries that the log does not have.
+        """
+        if type(self.state_machine).applied_index is AbstractStateMachine.applied_index:
+            return
+        index: object = await self.call("applied_index", self.state_machine.applied_index)
+        if index is None:
+            return
+        if not isinstance(index, int):
+            error = TypeError(f"it returned {type(index).__name__}, not an index")
+            raise self._failure("applied_index", last_index, error)
+        if not 0 <= index <= last_index:
+            raise StateMachineError(
+                f"the state machine has entries up to index {index}, but this node's log "
+                f"ends at {last_index}: they belong to another log. Delete the data of the state "
+                "machine, not the log; the node restores the state",
+                index=last_index,
+                operation="applied_index",
+            )
+        self.stored_index = index
+        self.has_own_files = True
+
+    async def call(self, name: str, method: Callable[[], T]) -> T:
+        """Call a method of the state machine on its thread. `_guard` converts its exceptions."""
+        async with self._lock:
+            self._set_call(name)
+            return await self._guard(name, self.state_machine.entry_index, self._run(method))
+
+    def current_call(self, now: float) -> tuple[str, float]:
+        """Return the name and the duration in seconds of the running call; ("", 0) if none runs."""
+        call = self._call
+        return (call.name, now - call.start) if self._lock.locked() else ("", 0.0)
+
+    @property
+    def running(self) -> StateMachineCall | None:
+        """The call that holds the lock, or None."""
+        return self._call if self._lock.locked() else None
+
+    def _set_call(self, name: str, query: bytes | None = None) -> None:
+        """Record the call that has just taken the lock, for reports about a stuck call."""
+        call = StateMachineCall(self.state_machine, name, asyncio.get_running_loop().time())
+        self._call = call
+        call.query = query
+        call.task = asyncio.current_task()
+
+    def _run(
+        self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs
+    ) -> asyncio.Future[T]:
+        """Run a function of the state machine on its thread, as part of the current call."""
+        call = self._call
+
+        def run() -> T:
+            try:
+                return call.run(function, *args, **kwargs)
+            except StopIteration as error:
+                # A future of Python 3.11 cannot hold this exception, and would never be done.
+                raise RuntimeError("the method raised StopIteration") from error
+
+        return self._worker.run(run)
+
+    async def _apply_on_loop(
+        self, first_index: int, payloads: Sequence[bytes | None]
+    ) -> list[bytes]:
+        """Like `_apply_plain`, for an `apply` that is a coroutine function."""
+        machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
+        loop = asyncio.get_running_loop()
+        start = loop.time()
+        yield_at = start + _LOOP_SHARE_SECONDS
+        end = start + _BATCH_SECONDS
+        results = list[bytes]()
+        size = 0
+        for index, payload in enumerate(payloads, first_index):
+            if payload is None:
+                results.append(b"")
+                continue
+            machine.entry_index = index
+            data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
+            if data is None:
+                results.append(sessions.result)
+                continue
+            try:
+                result = await apply(data)  # type: ignore[misc]  # `_apply_is_async` is set
+            except RejectEntry as error:
+                result = Rejection.of(error)
+            except Exception as error:
+                raise self._failure("apply", index, error) from error
+            results.append(result if type(result) is bytes else self._checked(result, index))
+            if data is not payload:
+                sessions.finish(results[-1])
+            now = loop.time()
+            if now > end or (size := size + len(results[-1])) > _RESULT_BYTES:
+                break
+            # A coroutine that never waits would otherwise delay heartbeats.
+            if now > yield_at:
+                self._call.is_active = False
+                await asyncio.sleep(0)
+                self._call.is_active = True
+                yield_at = loop.time() + _LOOP_SHARE_SECONDS
+        return results
+
+    def _apply_plain(self, first_index: int, payloads: Sequence[bytes | None]) -> list[bytes]:
+        """Apply entries with a plain `apply`, until the time or the result bytes reach a limit."""
+        # `loop.time` of uvloop must not be called from another thread.
+        clock = self._worker.clock
+        machine, apply, sessions = self.state_machine, self.state_machine.apply, self.sessions
+        if self.persistent is not None:
+            apply = partial(self._with_space, apply)
+        end = clock() + _BATCH_SECONDS
+        results, begun = self._interrupted or ([], None)
+        size = sum(map(len, results))
+        for index, payload in enumerate(payloads[len(results) :], first_index + len(results)):
+            if payload is None:
+                results.append(b"")
+                continue
+            machine.entry_index = index
+            data = begun
+            begun = None
+            if data is None:
+                data = sessions.begin(payload) if payload.startswith(SESSION_PREFIX) else payload
+            if data is None:  # the sessions answer it, for example because it is a repetition
+                results.append(sessions.result)
+                continue
+            try:
+                result = apply(data)
+            except _NoSpace:
+                self._interrupted = results, data
+                raise
+            except RejectEntry as error:
+                result = Rejection.of(error)
+            except Exception as error:
+                raise self._failure("apply", index, error) from error
+            results.append(result if type(result) is bytes else self._checked(result, index))
+            if data is not payload:  # the entry had a session header
+                sessions.finish(results[-1])
+            if clock() > end or (size := size + len(results[-1])) > _RESULT_BYTES:
+                break
+        return results
+
+    def _checked(self, result: object, index: int) -> bytes:
+        """Convert a result of `apply` whose type is not exactly `bytes`, or raise."""
+        if isinstance(result, bytes):
+            return result
+        if result is None:
+            return b""
+        if isinstance(result, bytearray | memoryview):
+            return bytes(result)
+        error = TypeError(f"apply returned {type(result).__name__}, not bytes")
+        raise self._failure("apply", index, error)
+
+    def _with_space(self, function: Callable[..., T], *args: object) -> T:
+        """Call `function`. Raise _NoSpace if a persistent state machine has no space."""
+        if self.persistent is None:
+            return function(*args)
+        try:
+            result = function(*args)
+        except StorageFull as error:
+            self.condition.begin_wait_for_space(error)
+            raise _NoSpace from None
+        self.condition.end_wait_for_space()
+        return result
+
+    async def _run_until_space(self, function: Callable[..., T], *args: object) -> T:
+        """Like `_run`, but repeat `function` while it raises _NoSpace, until the node stops.
+
+        The pause is on the event loop, because a simulated thread cannot wait for virtual time.
+        """
+        clock = self._worker.clock
+        while True:
+            start = clock()
+            with suppress(_NoSpace):
+                return await self._run(function, *args)
+            with suppress(TimeoutError):
+                async with asyncio.timeout(max(_SPACE_RETRY_SECONDS, clock() - start)):
+                    await self.is_stopping.wait()
+            if self.is_stopping.is_set():
+                raise NodeStopped("the node has stopped while its state waited for space")
+
+    def _read_snapshot(self, machine: StreamingStateMachine, file: BinaryIO) -> None:
+        file.seek(0)  # this call is repeated after StorageFull
+        _call_to_end(machine.read_snapshot, self._read_sessions(file))
+
+    async def _restore(self, file: BinaryIO | None) -> None:
+        machine = self.state_machine
+        if file is None:
+            assert self.persistent is not None
+            self.sessions.restore(b"")
+            await self._run_until_space(self._with_space, self.persistent.reset)
+            return
+        if isinstance(machine, StreamingStateMachine):
+            await self._run_until_space(self._with_space, self._read_snapshot, machine, file)
+            return
+        data = await self._worker.run(lambda: _read_all(self._read_sessions(file)))
+        if inspect.iscoroutinefunction(machine.restore):
+            with self._call:
+                await machine.restore(data)
+        else:
+            await self._run(_call_to_end, machine.restore, data)
+
+    # -- snapshots --------------------------------------------------------------------------
+
+    async def snapshot(
+        self, get_metadata: Callable[[], SnapshotMetadata | None], sink: BinaryWriter
+    ) -> SnapshotMetadata | None:
+        """Write a snapshot of the state to `sink`; return its metadata.
+
+        `get_metadata` is called while no entry is being applied, so that it describes exactly this
+        state.
+
+        Returns None, and the caller must discard the sink, in these cases: `get_metadata` returned
+        None; the state is newer than that index (see `stored_index`); or the state is not trusted,
+        or was repaired during the call.
+        """
+        machine, loop = self.state_machine, asyncio.get_running_loop()
+        file = _SnapshotWriter(sink)
+        try:
+            async with self._lock_until_idle():
+                if not self.condition.may_snapshot:
+                    return None
+                self.condition.check_intact()
+                metadata = get_metadata()
+                if metadata is None or metadata.index < self.stored_index:
+                    return None
+                self._set_call("snapshot")
+                self.condition.begin_snapshot()
+                start = loop.time()
+                # The thread encodes the sessions, because many would block the event loop.
+                encode = self.sessions.encode
+                file.header = await self._worker.run(encode) if len(self.sessions) else encode()
+                if isinstance(machine, StreamingStateMachine):
+                    writing = self._run(machine.write_snapshot, file)
+                    finish = await self._guard("snapshot", metadata.index, writing)
+                else:
+                    finish = partial(file.write, await self._snapshot_bytes(metadata.index))
+                self.snapshot_pause = loop.time() - start
+            # Entries are applied again while the rest is written.
+            if finish is not None:
+                finishing = self._writer.run(_call_to_end, finish)
+                await self._guard("snapshot", metadata.index, finishing)
+            await self._writer.run(file.flush)
+        finally:
+            file.stop()
+        self.snapshot_seconds = loop.time() - start
+        return metadata if self.condition.may_save_snapshot else None
+
+    async def hash_snapshot(self) -> bytes:
+        """Return a hash of the bytes of a snapshot, without writing a file."""
+        sink = _HashWriter()
+        await self.snapshot(SnapshotMetadata, sink)
+        # These times say nothing about a state that has grown.
+        self.snapshot_pause = self.snapshot_seconds = None
+        return sink.hash.digest()
+
+    @asynccontextmanager
+    async def _lock_until_idle(self) -> AsyncIterator[None]:
+        """Hold the lock. After a cancellation, also until the call on the thread has returned."""
+        await self._lock.acquire()
+        with ExitStack() as stack:
+            stack.callback(self._lock.release)
+            try:
+                yield
+            except asyncio.CancelledError:
+                # The thread runs its calls in order, so this empty call ends after the running one.
+                self._worker.run(lambda: None).add_done_callback(self._on_read)
+                stack.pop_all()
+                raise
+
+    async def _snapshot_bytes(self, index: int) -> bytes:
+        """Return the result of the state machine's `snapshot` method."""
+        machine = self.state_machine
+        data: object
+        if inspect.iscoroutinefunction(machine.snapshot):
+            with self._call:
+                data = await self._guard("snapshot", index, machine.snapshot())
+        else:
+            data = await self._guard("snapshot", index, self._run(machine.snapshot))
+        if not isinstance(data, bytes | bytearray | memoryview):
+            error = TypeError(f"snapshot returned {type(data).__name__}, not bytes")
+            raise self._failure("snapshot", index, error)
+        return bytes(data)
+
+    async def _guard(self, operation: str, index: int, call: Awaitable[T]) -> T:
+        """Await `call`; convert the state machine's exceptions to StateMachineError.
+
+        NodeStopped and StorageError pass unchanged, except for StorageCorrupted in a snapshot.
+        """
+        try:
+            return await call
+        except (StorageError, NodeStopped) as error:
+            if operation == "snapshot" and isinstance(error, StorageCorrupted):
+                # The state machine's own files are damaged. StorageCorrupted would stop the node,
+                # although its log is intact.
+                raise self._failure(operation, index, error) from error
+            raise  # the snapshot file has raised it, so the state machine is not the cause
+        except Exception as error:
+            raise self._failure(operation, index, error) from error
+
+    def _name(self) -> str:
+        return self.attributes.name_in_errors or type(self.state_machine).__name__
+
+    def _failure(self, operation: str, index: int, error: Exception) -> StateMachineError:
+        """Return the StateMachineError for an exception in the method `operation`."""
+        name = self._name()
+        frames = traceback.extract_tb(error.__traceback__)
+        if operation == "apply" and frames and not isinstance(error, ConfigError):
+            # The text of the exception often contains the entry, and clients receive this message.
+            frame = frames[:2][-1]  # the frame of the user's `apply`, if it was entered
+            detail = f"see {Path(frame.filename).name}, line {frame.lineno}"
+        else:
+            detail = str(error)
+        return StateMachineError(
+            f"{operation} of {name} raised {type(error).__name__} at index {index}: {detail}",
+            index=index,
+            operation=operation,
+        )
+
+    # -- queries ----------------------------------------------------------------------------
+
+    async def query(self, data: bytes) -> bytes:
+        """Return the state machine's response to a query, or raise QueryFailed."""
+        return await self._read("query", self.state_machine.query, data)
+
+    async def read(self, function: Callable[[], object]) -> object:
+        """Call `function` between two entries, on the thread of `apply`; see `Raft.read`."""
+        if not self._apply_is_async:
+            result = await self._read_on_thread("read", function)
+            if inspect.iscoroutine(result):
+                result.close()
+                raise ConfigError("`apply` is a plain `def`, so `read` needs a plain function, too")
+            return result
+        await self._begin_read("read")
+        try:
+            with self._call:
+                result = function()
+                return await result if inspect.isawaitable(result) else result
+        finally:
+            self._lock.release()
+
+    async def query_some(
+        self, select: Callable[[], Sequence[bytes]], results: list[bytes | QueryFailed]
+    ) -> asyncio.Future[None]:
+        """Start calls of a plain `query` on the thread, and return the future of their end.
+
+        If this takes long, the remaining queries are left out, so that entries can be applied.
+        Do not cancel the future, because its end releases the lock.
+
+        Args:
+            select: returns the queries. It is called when the state machine is free.
+            results: the thread adds the response or the error of each query.
+        """
+
+        def run(queries: Sequence[bytes]) -> None:
+            clock, query = self._worker.clock, self.state_machine.query
+            end = clock() + _QUERY_SECONDS
+            for data in queries:
+                self._call.query = data
+                try:
+                    result: object = query(data)
+                except Exception as error:  # noqa: BLE001 - passed to the caller
+                    result = error
+                results.append(result if type(result) is bytes else self._response("query", result))
+                if clock() > end:
+                    break
+
+        await self._begin_read("query")
+        if queries := select():
+            return self._start_read(partial(run, queries))
+        self._lock.release()
+        ended = asyncio.get_running_loop().create_future()
+        ended.set_result(None)
+        return ended
+
+    @property
+    def has_digest(self) -> bool:
+        """Return True if the state machine implements `digest`, or `start_digest`."""
+        if self.persistent is not None:
+            return type(self.persistent).start_digest is not PersistentStateMachine.start_digest
+        return type(self.state_machine).digest is not AbstractStateMachine.digest
+
+    async def digest(self, index: int) -> bytes:
+        """Return 16 bytes that identify the state at the current `index`, or raise QueryFailed."""
+        self.state_machine.entry_index = index
+        digest = await self._read("digest", self.state_machine.digest)
+        # A state machine can return its complete state. That must not leave this node.
+        return blake2b(digest, digest_size=16).digest()
+
+    async def start_digest(self, machine: PersistentStateMachine) -> asyncio.Future[bytes]:
+        """Like `digest`, but entries can be applied while the returned future is pending.
+
+        This method and the future raise the state machine's exceptions without a conversion.
+        When the future has a result, `digest_seconds` is the duration of the computation.
+        """
+        compute = await self._read_on_thread("start_digest", machine.start_digest)
+
+        def run() -> bytes:
+            start = self._writer.clock()
+            digest = compute()
+            self.digest_seconds = self._writer.clock() - start
+            return blake2b(digest, digest_size=16).digest()
+
+        return self._writer.run(run)
+
+    async def encode(self) -> bytes:
+        """Return the encoded state machine, or raise QueryFailed."""
+        machine = self.state_machine
+        is_coroutine = has_default_encode(machine) and inspect.iscoroutinefunction(machine.snapshot)
+        return await self._read("encode", machine.snapshot if is_coroutine else machine.encode)
+
+    async def _read(self, operation: str, method: Callable[..., object], *args: bytes) -> bytes:
+        """Call a method that does not change the state. Its exceptions do not stop the node."""
+        try:
+            if inspect.iscoroutinefunction(method):
+                await self._begin_read(operation, *args)
+                try:
+                    with self._call:
+                        result: object = await method(*args)
+                finally:
+                    self._lock.release()
+            else:
+                result = await self._read_on_thread(operation, method, *args)
+        except NodeStopped:
+            raise
+        except Exception as error:
+            if isinstance(error, ProposalDropped) and self.condition.damage:
+                raise  # from `check_intact`, so the method is not the cause
+            result = error
+        response = self._response(operation, result)
+        if isinstance(response, QueryFailed):
+            raise response
+        return response
+
+    def _response(self, operation: str, result: object) -> bytes | QueryFailed:
+        """Convert the result or the exception of a read to its response or to a QueryFailed."""
+        if isinstance(result, bytes | bytearray | memoryview):
+            return bytes(result)
+        name = f"{operation} of {self._name()}"
+        if not isinstance(result, Exception):
+            return QueryFailed(f"{name} returned {type(result).__name__}, not bytes")
+        failure = QueryFailed(f"{name} raised {type(result).__name__}: {result}")
+        failure.__cause__ = result
+        return failure._with_reason(decode_reason(encode_reason(result)))
+
+    async def _read_on_thread(self, operation: str, method: Callable[..., T], *args: bytes) -> T:
+        """Call `method` on the thread, and hold the lock until it has returned.
+
+        The call continues on the thread if its caller is cancelled. Without the lock, a coroutine
+        of the state machine could then run at the same time.
+        """
+        await self._begin_read(operation, *args)
+        return await asyncio.shield(self._start_read(method, *args))
+
+    def _start_read(self, method: Callable[..., T], *args: bytes) -> asyncio.Future[T]:
+        """Start `method` on the thread after `_begin_read`. Its end releases the lock."""
+        try:
+            future = self._run(method, *args)
+        except BaseException:
+            self._lock.release()
+            raise
+        future.add_done_callback(self._on_read)
+        return future
+
+    async def _begin_read(self, operation: str, query: bytes | None = None) -> None:
+        """Take the lock for a state that `operation` may see. The caller must release the lock."""
+        needs_verdict = operation not in _DIGEST_OPERATIONS
+        while True:
+            if needs_verdict:
+                await self.condition.wait_for_verdict()
+            self.waiting_reads += 1
+            try:
+                await self._lock.acquire()
+            finally:
+                self.waiting_reads -= 1
+            if not (needs_verdict and self.condition.holds_reads):
+                break
+            # The verdict has changed while this read waited for the previous call. The repair
+            # needs the lock, so the read must not keep it.
+            self._lock.release()
+        try:
+            self.condition.check_intact()
+        except BaseException:
+            self._lock.release()
+            raise
+        self._set_call(operation, query)
+
+    def _on_read(self, future: asyncio.Future[T]) -> None:
+        """Release the lock, because the call on the thread has returned."""
+        self._lock.release()
+        if not future.cancelled():
+            future.exception()  # if the caller was cancelled, asyncio would log the exception
+
+
+def _call_to_end(function: Callable[..., object], *args: object) -> None:
+    """Call a plain function whose result is not used. Raise TypeError if its body has not run."""
+    result = function(*args)
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError(
+            "it returned a coroutine, which its thread cannot run. Write a plain `def`. If "
+            "`restore` is an `async def`, its decorators need one, too"
+        )
+
+
+def _read_all(file: BinaryIO) -> bytes:
+    """Return the whole content of a buffered file, without a second copy in memory."""
+    # The file's buffer can still hold its first bytes. `read` would then join these bytes with the
+    # rest, which copies the whole snapshot. A seek to the end discards the buffer.
+    file.seek(0, io.SEEK_END)
+    file.seek(0)
+    return file.read()
+
+
+class _HashWriter:
+    """A file that keeps only the hash of its content."""
+
+    def __init__(self) -> None:
+        self.hash = blake2b(digest_size=16)
+
+    def write(self, data: bytes, /) -> int:
+        self.hash.update(data)
+        return len(data)
+
+
+class _SnapshotWriter:
+    """The file that the state machine writes its snapshot to. It joins small writes.
+
+    After `stop` it rejects further data, so that the node can stop while a thread is writing.
+    """
+
+    def __init__(self, sink: BinaryWriter) -> None:
+        self._sink = sink
+        self._buffer = bytearray()
+        #: The encoded sessions, which precede the state machine's data. Empty if there are no
+        #: sessions to store. None after the header was written.
+        self.header: bytes | None = b""
+        self._is_stopped = False
+
+    def write(self, data: bytes, /) -> int:
+        if self._is_stopped:
+            raise NodeStopped("the node stopped before its snapshot was complete")
+        if len(data) < _WRITE_BYTES:
+            self._buffer += data
+            if len(self._buffer) >= _WRITE_BYTES:
+                self.flush()
+            return len(data)
+        self._write_header(data)
+        self.flush()
+        view = memoryview(data)
+        for start in range(0, len(data), _WRITE_BYTES):
+            if not self._is_stopped:
+                self._sink.write(bytes(view[start : start + _WRITE_BYTES]))
+        return len(data)
+
+    def _write_header(self, following: bytes = b"") -> None:
+        """Write the header once. `following` is the data that comes after the buffer."""
+        header, self.header = self.header, None
+        size = len(SESSION_PREFIX)
+        if header == b"" and (self._buffer[:size] + following[:size]).startswith(SESSION_PREFIX):
+            header = file_header(b"")  # otherwise the data would be read as a header
+        if header:
+            self._sink.write(header)
+
+    def flush(self) -> None:
+        self._write_header()
+        data, self._buffer = self._buffer, bytearray()
+        if data:
+            self._sink.write(bytes(data))
+
+    def stop(self) -> None:
+        self._is_stopped = True

@@ -1,0 +1,286 @@
+"""BackupSource: sends the latest snapshot and the log after it as a backup file (decision 32).
+
+A backup must not pause the state machine, and must also work on a full disk. So a backup needs no
+new snapshot. Any member can send data that it has already: a header, the entries after its latest
+snapshot, the file of that snapshot, and a SHA-256 of all these bytes. The caller fetches one chunk
+with each request. A task prepares the next chunk only when the previous one was taken.
+
+Example: node 2 has a snapshot at index 100, and a caller begins a backup. Node 2 gets the commit
+index 150 from the leader (a read index), and waits until it has applied that entry. It opens the
+snapshot file, and sends the entries 101 to 150 and then the file. If it takes a new snapshot
+meanwhile, the open file stays readable, and the compaction keeps the entries that are not sent yet,
+within its limits of bytes and disk space. If it deletes such an entry, the backup fails.
+
+A stale backup does not ask the leader, so it works without a majority. It contains all of this
+node's entries after the snapshot, including those that may not be committed.
+
+The caller writes the file, and `cluster/restore.py` restores it.
+
+Invariants:
+
+- A backup that is not stale contains all writes that were acknowledged before it began. A node
+  whose state is known to be wrong refuses such a backup.
+- Only entries for the state machine and agreed digests of the state keep their data. Others, such
+  as membership changes, are sent empty, because they can contain the secret store ids. The
+  membership in the header has no store ids either.
+- If the snapshot file is corrupted, the backup fails, and the node takes a new snapshot.
+- At most 8 backups run at a time. A backup ends if its caller takes no chunk for 60 s.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from hashlib import sha256
+from typing import BinaryIO, Final
+
+from raftify.concurrency.tasks import Deadline
+from raftify.concurrency.threads import run_in_pool
+from raftify.core.types import Entry, Snapshot
+from raftify.errors import (
+    DeadlineExceeded,
+    LogTemporarilyUnavailable,
+    NoLeader,
+    Overloaded,
+    RaftifyError,
+    Rejected,
+    StorageCorrupted,
+    Unavailable,
+)
+from raftify.errors.timeouts import timed_out
+from raftify.node.apply.applier import (
+    FETCH_RETRY_INTERVAL,
+    agreed_state,
+    state_machine_payload,
+)
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.context import NodeContext
+from raftify.node.leader_client import LeaderClient
+from raftify.node.snapshots import SnapshotManager
+from raftify.storage.history.backup_file import BackupHeader, encode_backup_entries
+from raftify.transport.connection.channel import payload_limit
+from raftify.wire.records import BackupChunk, SnapshotDescriptor
+
+#: Maximum number of backups that run at a time. Each keeps a file open, and delays compaction.
+_MAX_BACKUPS: Final = 8
+#: Seconds without a request after which a backup releases its snapshot file and its entries.
+_IDLE_SECONDS: Final = 60.0
+_CHUNK_BYTES: Final = 1 << 20
+#: Maximum number of entries that are read together. Reading the log blocks the event loop.
+_BATCH_ENTRIES: Final = 2048
+
+
+class _Transfer:
+    """The bytes of one backup on their way to the caller. At most one chunk waits."""
+
+    def __init__(self, backup_id: str, chunk_bytes: int, *, is_temporary: bool) -> None:
+        self.id = backup_id
+        self.is_temporary = is_temporary
+        self.chunks: asyncio.Queue[BackupChunk | RaftifyError] = asyncio.Queue()
+        self.hash = sha256()
+        self.sent_bytes = 0
+        #: The size of the whole backup. It is known only after the entries are sent, and 0 before.
+        self.total_bytes = 0
+        self._chunk_bytes = chunk_bytes
+
+    async def write(self, data: bytes) -> None:
+        """Add `data` to the backup, and wait until requests have taken all its chunks."""
+        for start in range(0, len(data), self._chunk_bytes):
+            part = data[start : start + self._chunk_bytes]
+            self.hash.update(part)
+            self.sent_bytes += len(part)
+            await self.send(BackupChunk(self.id, part, self.total_bytes))
+
+    async def send(self, item: BackupChunk | RaftifyError) -> None:
+        """Wait until a request has taken `item`. Raise TimeoutError after `_IDLE_SECONDS`."""
+        self.chunks.put_nowait(item)
+        async with asyncio.timeout(_IDLE_SECONDS):
+            await self.chunks.join()
+
+
+class BackupSource:
+    """Serves backups without a call of the state machine, and without a write to the disk."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        snapshots: SnapshotManager,
+        leader: LeaderClient,
+    ) -> None:
+        self._context = context
+        self._state = context.state
+        self._storage = context.storage
+        self._runner = runner
+        self._snapshots = snapshots
+        self._leader = leader
+        self._transfers: dict[str, _Transfer] = {}
+
+    async def read(
+        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
+    ) -> BackupChunk:
+        """Return the next chunk of a backup. An empty id begins one; see `NodeApi.backup`."""
+        deadline = Deadline(timeout)
+        if not backup_id:
+            backup_id = await self._begin(deadline, stale=stale, is_temporary=is_temporary)
+        transfer = self._transfers.get(backup_id)
+        if transfer is None:
+            raise Rejected(
+                f"the node has restarted, or the backup paused for {_IDLE_SECONDS:g} s: repeat it"
+            )
+        try:
+            async with asyncio.timeout_at(deadline.at):
+                item = await transfer.chunks.get()
+        except TimeoutError:
+            raise timed_out("the node read no data", timeout) from None
+        transfer.chunks.task_done()
+        if isinstance(item, RaftifyError):
+            raise item
+        return item
+
+    async def _begin(self, deadline: Deadline, *, stale: bool, is_temporary: bool) -> str:
+        """Fix the content of a new backup, start the task that sends it, and return its id."""
+        context, state, storage = self._context, self._state, self._storage
+        await state.check_started()
+        if storage.latest_snapshot().is_empty():
+            raise Rejected("this node has no data yet: use a member of the cluster")
+        if not stale:
+            await self._catch_up(deadline)
+            condition = self._runner.condition
+            if condition.is_wrong or condition.is_disputed:  # its snapshot may be wrong, too
+                raise Rejected(
+                    f"the state of {state.label} differs from that of the other members. "
+                    "Use another member, or --stale to save the data that it has"
+                )
+        if len(self._transfers) >= _MAX_BACKUPS:
+            raise Overloaded(f"this node sends {_MAX_BACKUPS} backups already: retry in a minute")
+        snapshot = storage.latest_snapshot()
+        descriptor = SnapshotDescriptor.decode(snapshot.data)
+        last_index = storage.last_index() if stale else state.applied
+        header = BackupHeader(
+            cluster_id=state.identity.cluster_id,
+            node_id=state.node_id,
+            term=context.raw.term,
+            time=int(context.wall_clock()),
+            is_stale=stale,
+            last_index=last_index,
+            snapshot_index=snapshot.metadata.index,
+            snapshot_term=snapshot.metadata.term,
+            snapshot=replace(descriptor, membership=state.membership.redacted()),
+        )
+        chunk_bytes = min(_CHUNK_BYTES, payload_limit(context.config) // 2)
+        transfer = _Transfer(context.new_stream_id(), chunk_bytes, is_temporary=is_temporary)
+        self._transfers[transfer.id] = transfer
+        sending = self._send(transfer, header, snapshot)
+        context.background.add(asyncio.create_task(sending), "send a backup")
+        return transfer.id
+
+    def _has_identity(self) -> bool:
+        """Return False shortly after `initialize`, until `Membership.random_uid` is set."""
+        membership = self._state.membership
+        return bool(membership.random_uid) or all(p.store_id for p in membership.peers.values())
+
+    async def _catch_up(self, deadline: Deadline) -> None:
+        """Wait until this node has applied all writes that were acknowledged before the call."""
+        state, storage = self._state, self._storage
+        try:
+            index = await self._leader.call(
+                lambda leader, remaining: leader.read_index(timeout=remaining),
+                timeout=deadline.remaining(),
+                what="the backup",
+                repeatable=True,
+            )
+            await state.wait_until(
+                self._has_identity, timeout=deadline.remaining(), what="the id of the new cluster"
+            )
+            # The backup is the latest snapshot and the log up to `applied`. These must fit
+            # together, which is not the case while a received snapshot is being installed.
+            await state.wait_until(
+                lambda: (
+                    state.applied >= max(index, storage.latest_snapshot().metadata.index)
+                    and state.applied <= min(state.committed, storage.last_index())
+                ),
+                timeout=deadline.remaining(),
+                what=f"applying entry {index}",
+            )
+        except (NoLeader, DeadlineExceeded) as error:
+            raise Rejected(
+                f"{state.label} cannot confirm that it has all acknowledged writes "
+                f"({error}). Use another member, or --stale to save the data that it has"
+            ) from error
+
+    async def _send(self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot) -> None:
+        """Produce all chunks of one backup. An error is passed to the caller's next request."""
+        try:
+            try:
+                # The entries are sent first, because they delay the compaction until then. The
+                # open file stays readable also after a newer snapshot has replaced it.
+                file = self._storage.open_snapshot(snapshot)
+                try:
+                    await self._send_log(transfer, header)
+                    await self._send_snapshot(transfer, header, snapshot, file)
+                finally:
+                    try:
+                        await run_in_pool(None, file.close)  # slow for a large, deleted file
+                    except Overloaded:
+                        file.close()
+            except RaftifyError as error:
+                await transfer.send(error)
+        except TimeoutError:
+            self._context.logger.warning("cancelled a backup: its caller has stopped reading")
+        finally:
+            del self._transfers[transfer.id]
+
+    async def _send_log(self, transfer: _Transfer, header: BackupHeader) -> None:
+        """Send the header and the entries. Record the last read index in `backup_positions`."""
+        storage = self._storage
+        positions = self._snapshots.backup_positions
+        last, last_term = header.last_index, storage.term(header.last_index)
+        index = positions[transfer.id] = header.snapshot_index
+        try:
+            await transfer.write(header.encode())
+            while index < last:
+                end = min(index + _BATCH_ENTRIES, last) + 1
+                try:
+                    entries = storage.entries(index + 1, end, _CHUNK_BYTES)
+                except LogTemporarilyUnavailable:
+                    await asyncio.sleep(FETCH_RETRY_INTERVAL)
+                    continue
+                if storage.term(last) != last_term:  # a stale backup has uncommitted entries
+                    raise Unavailable(f"a new leader has replaced entry {last}")
+                index = positions[transfer.id] = entries[-1].index
+                kept = [_for_backup(entry) for entry in entries]
+                await transfer.write(encode_backup_entries(kept))
+        finally:
+            del positions[transfer.id]
+
+    async def _send_snapshot(
+        self, transfer: _Transfer, header: BackupHeader, snapshot: Snapshot, file: BinaryIO
+    ) -> None:
+        """Send the snapshot file, and then the hash that ends the backup."""
+        remaining = header.snapshot.size_bytes + transfer.hash.digest_size
+        transfer.total_bytes = transfer.sent_bytes + remaining
+        try:
+            # Not on the snapshot thread: writing the next snapshot can occupy it for minutes.
+            while data := await run_in_pool(None, file.read, _CHUNK_BYTES):
+                await transfer.write(data)
+        except StorageCorrupted as error:
+            self._snapshots.replace_corrupted(snapshot, error)
+            raise StorageCorrupted(
+                f"the snapshot of {self._state.label} is corrupted: check its disk. The node "
+                "takes a new one; repeat the backup"
+            ) from error
+        await transfer.write(transfer.hash.digest())
+        if not transfer.is_temporary:
+            self._state.last_backup_time = self._context.wall_clock()
+        self._context.logger.info("sent a backup up to index %d", header.last_index)
+
+
+def _for_backup(entry: Entry) -> Entry:
+    """Return `entry` if a replay needs it, and otherwise an empty entry with its index and term.
+
+    Membership changes and internal commands can contain store ids, which are secret.
+    """
+    if state_machine_payload(entry) is not None or agreed_state(entry):
+        return entry
+    return Entry(term=entry.term, index=entry.index)

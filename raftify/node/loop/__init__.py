@@ -1,0 +1,12 @@
+"""The task that owns `RawNode`, and the parts that process its input and its Readies.
+
+ready_loop.py           the task itself
+proposals.py            passes proposals and reads to the core in batches
+quota.py                refuses entries that do not fit into the storage
+clock.py                writes the leader's time into entries with a session header
+log_writer.py           writes Readies to the disk in batches
+conf_applier.py         applies committed entries to the membership
+commit_broadcaster.py   sends the commit index when no append carries it
+catch_up.py             limits the rate at which a follower receives old entries
+slow_disks.py           keeps slow flushes from causing or failing elections
+"""

@@ -1,0 +1,126 @@
+"""CatchUpPacer: limits the rate at which the leader sends old entries to a follower.
+
+A follower that was down can lack millions of entries. The core would read `max_inflight_msgs`
+appends for it from the disk at once. That blocks the event loop for seconds, and the leader can
+lose its leadership.
+
+So the leader *pauses* a follower after an append that ends before the commit index: it sets the
+core's limit of appends in flight for this follower to 0. `process` then raises the limit for a
+moment to send one *step*: about 1 MiB of appends, but at least one append. The delay before the
+next step depends on the number of entries that were sent.
+
+Example: the commit index is 900,000, and node 2 has 100,000 entries. A step sends 3,000 entries.
+The next step follows after 60 ms (50,000 entries per second) or after 2,000 new commits (1.5 old
+entries for each new one), whichever is first. So the limit lets node 2 gain on the leader at any
+write rate. If nothing was committed for 0.1 s, each iteration of ReadyLoop sends a step, because
+the cluster is idle or needs node 2 for its quorum.
+
+Invariants:
+
+- No step raises the appends in flight beyond 16 steps, or beyond `max_inflight_msgs`. Further
+  steps wait for the follower's acknowledgements, also in an idle cluster.
+- The normal limit returns when all committed entries were sent to the follower, when it is no
+  longer a member, or when this node no longer leads.
+- Heartbeats and the appends that probe a follower's log are not delayed. If the next entries were
+  compacted during a pause, the next step starts the snapshot.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftify.core.progress import ProgressState
+from raftify.core.types import Message, Role
+from raftify.node.context import NodeContext
+
+#: Bytes of the appends of one step. A step has at least one append, which can be larger.
+_STEP_BYTES: Final = 1 << 20
+#: The most steps that a follower has not acknowledged. They must fit into the send queue.
+_MAX_STEPS: Final = 16
+#: While clients write, a follower receives this number of old entries for each new one, but at
+#: least `_MIN_RATE` per second.
+_SPEED: Final = 1.5
+_MIN_RATE: Final = 50_000
+#: Seconds without a commit after which the rate has no limit. The quorum may need the follower.
+_IDLE_SECONDS: Final = 0.1
+
+
+@dataclass(slots=True)
+class _Pause:
+    """The next step is due at `time`, or as soon as the commit index reaches `committed`."""
+
+    time: float
+    committed: float
+
+
+class CatchUpPacer:
+    """Pauses and continues the replication to followers that lag. Only ReadyLoop calls it."""
+
+    def __init__(self, context: NodeContext) -> None:
+        settings = context.config.raft_config
+        self._raw = context.raw
+        self._wake = context.queue.wake
+        self._max_inflight = settings.max_inflight_msgs
+        #: The number of appends in a step.
+        self._step = max(_STEP_BYTES // max(settings.max_size_per_msg, 1), 1)
+        self._paused: dict[int, _Pause] = {}
+        #: The commit index that `process` saw last, and the time at which it first saw this value.
+        self._committed = 0
+        self._committed_at = 0.0
+
+    def on_sent(self, messages: Sequence[Message]) -> None:
+        """Pause the receivers of `messages` that lack further committed entries."""
+        for message in messages:
+            if not message.entries or message.entries[-1].index >= message.commit:
+                continue
+            progress = self._raw.progress(message.to)
+            # A later append may have reached the commit index.
+            if progress is not None and progress.next_idx <= message.commit:
+                now = asyncio.get_running_loop().time()
+                pause = self._paused.setdefault(message.to, _Pause(now, message.commit))
+                # In the state PROBE, the same entries can be sent many times. They add no delay.
+                if progress.state is ProgressState.REPLICATE:
+                    pause.time += len(message.entries) / _MIN_RATE
+                    pause.committed += len(message.entries) / _SPEED
+                self._raw.adjust_max_inflight_msgs(message.to, 0)
+                self._wake()
+
+    def process(self) -> None:
+        """Send the next appends to the followers whose pause has ended.
+
+        No timer is needed: commits, responses and ticks all cause an iteration of ReadyLoop.
+        """
+        if not self._paused:
+            return
+        raw, now = self._raw, asyncio.get_running_loop().time()
+        committed = raw.committed
+        if committed != self._committed:
+            self._committed, self._committed_at = committed, now
+        is_idle = now >= self._committed_at + _IDLE_SECONDS
+        for node_id, pause in list(self._paused.items()):
+            progress = raw.progress(node_id)
+            if progress is None or raw.role is not Role.LEADER:
+                self._release(node_id)
+            elif progress.state is not ProgressState.REPLICATE:
+                continue  # probes and snapshots are sent during a pause, too
+            elif progress.next_idx > committed:
+                self._release(node_id)
+            elif is_idle or now >= pause.time or committed >= pause.committed:
+                # The next delay counts from the point at which this step was due, not from now. So
+                # one large commit can make several steps due.
+                pause.time, pause.committed = min(pause.time, now), min(pause.committed, committed)
+                limit = min(progress.inflight + self._step, _MAX_STEPS * self._step)
+                raw.adjust_max_inflight_msgs(node_id, min(limit, self._max_inflight))
+                raw.send_appends(node_id)
+                raw.adjust_max_inflight_msgs(node_id, 0)
+                if (sent := raw.progress(node_id)) and sent.next_idx > committed:
+                    self._release(node_id)
+
+    def _release(self, node_id: int) -> None:
+        """End the pause of a follower: the core sends appends to it as usual."""
+        del self._paused[node_id]
+        self._raw.adjust_max_inflight_msgs(node_id, self._max_inflight)
+        self._raw.send_appends(node_id)

@@ -1,0 +1,188 @@
+"""ConfChangeApplier: applies committed configuration changes to the membership.
+
+The state machine can be far behind the commit index, but a membership change must not wait for it
+(decision 2). So ReadyLoop passes committed entries to this module first. Two kinds matter here:
+
+- A configuration change. It is applied to the core and to `Membership`.
+- An internal command in the `context` of an entry. It reserves an id, sets addresses, blocks
+  machines or raises the feature level. Commands that compare or correct the state of the state
+  machine are passed on to `Applier`.
+
+The module changes the membership only in memory. ReadyLoop publishes it, and writes it to the disk.
+The checks before a change is proposed are in `cluster/checks.py`.
+
+The module also resolves the futures of the calls that have proposed these entries. Example: entry 7
+replaces voter 3 by voter 4, and enters a joint configuration that the leader leaves automatically
+with entry 8. The caller of entry 7 receives the membership after entry 8.
+
+Invariants:
+
+- Entries are applied in log order, so all members compute the same memberships.
+- An entry up to `Membership.index` is skipped. After a restart the core returns such entries again,
+  but the stored membership contains their changes already.
+- The commands of `HashCheck` up to that index are skipped, too. That is safe, because they
+  only check the state, and a member without a digest for a comparison is not judged by it. The
+  start has its own check (`HashCheck.check_replay`), and the next comparison finds a
+  difference that remains.
+- A malformed entry, or a change that the core rejects, is ignored on all members. Its caller gets
+  the error. An unknown command stops the node, because a newer release has written it and other
+  members apply it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+
+from raftify.core.confchange_codec import (
+    decode_conf_change,
+    decode_conf_change_v2,
+    into_v2,
+)
+from raftify.core.raw_node import RawNode
+from raftify.core.status import describe_conf_state
+from raftify.core.types import ConfChangeV2, Entry, EntryType
+from raftify.errors import (
+    ConfChangeRejected,
+    MalformedMessage,
+    RaftifyError,
+    StorageError,
+)
+from raftify.node.apply.applier import EMPTY_PROPOSAL
+from raftify.node.loop.proposals import EntryWaiters
+from raftify.peers import Membership, Peer
+from raftify.wire.records import (
+    BlockMachines,
+    CompareStates,
+    CorrectState,
+    RebuildStates,
+    ReserveId,
+    SetAddresses,
+    SetFeatureLevel,
+    StateCommand,
+    decode_command,
+    decode_peers,
+)
+
+
+class ConfChangeApplier:
+    """Applies committed entries to the membership: configuration changes and internal commands.
+
+    Args:
+        on_state_command: receives the index and the command, for commands that concern the state
+            machine.
+    """
+
+    def __init__(
+        self,
+        raw: RawNode,
+        membership: Membership,
+        logger: logging.Logger,
+        on_state_command: Callable[[int, StateCommand], None],
+    ) -> None:
+        self._raw = raw
+        self._on_state_command = on_state_command
+        self._logger = logger
+        self.membership = membership
+        #: The calls that have proposed an entry. They receive the membership after it.
+        self.waiters: EntryWaiters[Membership] = EntryWaiters("configuration change")
+        #: The calls whose entry has entered a joint configuration that the leader leaves
+        #: automatically. They receive the membership after the next configuration change.
+        self._awaiting_joint_exit: list[asyncio.Future[Membership]] = []
+
+    def apply(self, entries: Sequence[Entry]) -> Membership | None:
+        """Apply `entries`; return the membership if it changed."""
+        before = self.membership
+        for entry in entries:
+            # Nearly all entries are proposals of users, and are skipped here. A proposal has the
+            # type NORMAL, which is 0. Its context is empty, or EMPTY_PROPOSAL if it has no data.
+            if (entry.entry_type or entry.context) and entry.context != EMPTY_PROPOSAL:
+                self._apply_entry(entry)
+        return self.membership if self.membership is not before else None
+
+    def fail_waiters(self, make_error: Callable[[], RaftifyError]) -> None:
+        self.waiters.fail_all(make_error)
+        waiters, self._awaiting_joint_exit = self._awaiting_joint_exit, []
+        for future in waiters:
+            if not future.done():
+                future.set_exception(make_error())
+
+    def _apply_entry(self, entry: Entry) -> None:
+        waiter = self.waiters.pop(term=entry.term, index=entry.index)
+        try:
+            if entry.index <= self.membership.index:
+                # The core returns old entries again after a restart. The module docstring explains
+                # why all of them can be skipped, also the commands of `HashCheck`.
+                return
+            if entry.entry_type is EntryType.NORMAL:
+                self._apply_command(entry)
+                resolved = [waiter]
+            else:
+                resolved = self._apply_conf_change(entry, waiter)
+        except (ConfChangeRejected, MalformedMessage) as error:
+            # The entry is committed, and every node ignores it for the same reason.
+            self._logger.warning("ignored invalid entry %d: %s", entry.index, error)
+            if waiter is not None:
+                waiter.set_exception(error)
+            return
+        for future in resolved:
+            if future is not None and not future.done():
+                future.set_result(self.membership)
+
+    def _apply_command(self, entry: Entry) -> None:
+        match decode_command(entry.context):
+            case ReserveId(identity):
+                self.membership = self.membership.reserve(identity, index=entry.index)
+            case SetAddresses(peers):
+                self.membership = self.membership.with_addresses(peers, index=entry.index)
+            case BlockMachines(names, unblock):
+                self.membership = self.membership.with_blocked(
+                    names, unblock=unblock, index=entry.index
+                )
+                self._logger.info(
+                    "%s the machines %s", "unblocked" if unblock else "blocked", list(names)
+                )
+            case CompareStates() | CorrectState() | RebuildStates() as command:
+                self._on_state_command(entry.index, command)
+            case SetFeatureLevel(level):
+                level = max(level, self.membership.feature_level)
+                self.membership = replace(self.membership, index=entry.index, feature_level=level)
+                self._logger.info("the feature level is %d since index %d", level, entry.index)
+            case None:
+                # If this node ignored the entry, its state could differ from that of newer nodes.
+                raise StorageError(
+                    f"entry {entry.index} was written by a newer release of raftify, because the "
+                    "feature level of the cluster was raised: install that release on this node"
+                )
+
+    def _apply_conf_change(
+        self, entry: Entry, waiter: asyncio.Future[Membership] | None
+    ) -> list[asyncio.Future[Membership] | None]:
+        """Apply a configuration change; return the futures that it resolves."""
+        change = decode_change(entry)
+        peers = added_peers(change)
+        conf_state = self._raw.apply_conf_change(change)
+        self.membership = self.membership.with_configuration(conf_state, peers, index=entry.index)
+        self._logger.info(
+            "membership changed at index %d: %s", entry.index, describe_conf_state(conf_state)
+        )
+        waiters = [*self._awaiting_joint_exit, waiter]
+        if conf_state.voters_outgoing and conf_state.auto_leave:
+            self._awaiting_joint_exit = [future for future in waiters if future is not None]
+            return []
+        self._awaiting_joint_exit = []
+        return waiters
+
+
+def decode_change(entry: Entry) -> ConfChangeV2:
+    """Return the configuration change in `entry`, also if it has the older format."""
+    if entry.entry_type is EntryType.CONF_CHANGE:
+        return into_v2(decode_conf_change(entry.data))
+    return decode_conf_change_v2(entry.data)
+
+
+def added_peers(change: ConfChangeV2) -> tuple[Peer, ...]:
+    """Return the peers that `change` adds or updates."""
+    return decode_peers(change.context)

@@ -1,0 +1,363 @@
+"""LogWriter writes Readies to the disk. WriteBehindLog lets the core read them meanwhile.
+
+For each Ready of the core, ReadyLoop submits a *batch*: its snapshot, entries and hard state, and a
+changed membership. A flush takes milliseconds, and ReadyLoop must not wait for it. So `LogWriter`
+writes on the storage thread, one write at a time. The batches that arrive meanwhile are merged into
+the next write (group commit), so no timer is needed.
+
+Example: Ready 5 with entry 7 is being written. Ready 6 with entry 8 and Ready 7 with entry 9
+arrive, and wait. When the write ends, one write with the entries 8 and 9 starts, and
+`on_persisted(5)` is called. The next call is `on_persisted(7)`.
+
+A batch that contains only a new commit index causes no write. It is reported as persisted, and its
+hard state becomes part of the next write, or of a last one at the stop. If the commit index is lost
+in a crash, the node learns it again (decision 7).
+
+The core expects to read the entries 7 to 9 from its storage as soon as their Readies are submitted.
+`WriteBehindLog` is that storage: it returns entries from memory until they are durable, and all
+others from the disk. The core also asks it for the snapshot that a follower needs. If the latest
+snapshot is too old for that follower, `WriteBehindLog` requests a new one from `SnapshotManager`.
+While this node's state is known to differ from that of other members, the core gets no snapshot.
+
+`LogWriter` also measures the duration of flushes, for the health probes and for `SlowDisks`.
+
+Invariants:
+
+- `on_persisted(n)` is called only when batch n and all earlier ones are durable, apart from their
+  commit index.
+- A snapshot is always in the first batch of a write, because it replaces the log.
+- After a failed write, nothing more is written or reported, and `run` raises the error.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Callable, Sequence
+from statistics import median_low
+from typing import Final, NamedTuple
+
+from raftify.concurrency.threads import SerialExecutor
+from raftify.core.entry_size import limit_size
+from raftify.core.types import Entry, HardState, RaftState, Snapshot
+from raftify.errors import SnapshotTemporarilyUnavailable
+from raftify.latency import Latencies
+from raftify.storage.interface import StableStorage, WriteBatch
+
+#: Seconds without a flush after which the speed of the disk is unknown.
+_FLUSH_MEMORY: Final = 60.0
+#: Seconds between two samples of the flush duration. A flush that takes longer than this is always
+#: a sample. Without the interval, one short stall could provide all three samples. If no writes
+#: followed, the disk would count as slow for all of `_FLUSH_MEMORY`.
+_SAMPLE_INTERVAL: Final = 0.5
+
+
+class _Job(NamedTuple):
+    """The batch of Ready `number`, while it waits for a write."""
+
+    number: int
+    batch: WriteBatch
+
+
+class LogWriter:
+    """Writes the batches of Readies on the storage thread, in order."""
+
+    def __init__(
+        self,
+        storage: StableStorage,
+        worker: SerialExecutor,
+        on_persisted: Callable[[int], None],
+        latencies: Latencies,
+    ) -> None:
+        self._latencies = latencies
+        self._storage = storage
+        self._worker = worker
+        self._on_persisted = on_persisted
+        self._jobs: list[_Job] = []
+        #: A hard state with only a new commit index. It waits for the next write.
+        self._deferred_hard_state: HardState | None = None
+        self._closing = False
+        #: The running write, its start as a time of the event loop, and whether it flushes.
+        self._write: asyncio.Future[None] | None = None
+        self._write_start = 0.0
+        self._is_synced = False
+        #: The start and the duration of the last sampled flushes.
+        self._flushes: deque[tuple[float, float]] = deque(maxlen=3)
+        #: The median of their durations.
+        self._typical_seconds = 0.0
+        #: The start of the last flush that took at least half of the typical time.
+        self._typical_flush_start = -math.inf
+        self._failure: BaseException | None = None
+        self._finished: asyncio.Future[None] | None = None
+
+    def submit(self, number: int, batch: WriteBatch) -> None:
+        """Queue the batch of Ready `number`. The numbers must increase."""
+        if self._write is None and _can_defer(batch):
+            if batch.hard_state is not None:
+                self._deferred_hard_state = batch.hard_state
+            self._on_persisted(number)
+            return
+        self._jobs.append(_Job(number, batch))
+        if self._write is None:
+            self._start_write()
+
+    def stalled_for(self, now: float) -> float:
+        """Return the seconds since the current write started, or 0 if there is none."""
+        return 0.0 if self._write is None else now - self._write_start
+
+    def flush_seconds(self, now: float) -> float | None:
+        """Return the typical seconds of a flush, or None if none was sampled for a minute.
+
+        The result is the median of the last three samples. If the running write has taken longer
+        already, it is the age of that write. The health probes send it as `disk_seconds`.
+        """
+        is_recent = self._flushes and now - sum(self._flushes[-1]) < _FLUSH_MEMORY
+        typical = self._typical_seconds if is_recent else None
+        return typical if self._write is None else max(typical or 0, self.stalled_for(now))
+
+    def is_idle_since(self, time: float) -> bool:
+        """Return True if no flush since `time` has confirmed `flush_seconds`, and none is running.
+
+        That value can then be the result of a short stall that has ended.
+        """
+        return self._write is None and self._typical_flush_start < time
+
+    async def run(self) -> None:
+        """Wait until `finish` was called and all batches are durable.
+
+        Raises:
+            StorageError: a write failed. No further batch is written.
+        """
+        self._finished = asyncio.get_running_loop().create_future()
+        self._maybe_finish()
+        await self._finished
+        if self._deferred_hard_state is not None:
+            batch = WriteBatch(hard_state=self._deferred_hard_state, must_sync=False)
+            self._deferred_hard_state = None
+            await self._worker.run(self._storage.write, batch)
+
+    def finish(self) -> None:
+        """Make `run` return when all queued batches are durable."""
+        self._closing = True
+        self._maybe_finish()
+
+    def _start_write(self) -> None:
+        # Called directly by `submit`: waking a task for it would increase the latency.
+        jobs = self._take_jobs()
+        batch = merge([job.batch for job in jobs])
+        if batch.hard_state is None:
+            batch.hard_state = self._deferred_hard_state
+        self._deferred_hard_state = None
+        self._write_start = asyncio.get_running_loop().time()
+        number, self._is_synced = jobs[-1].number, batch.must_sync
+        self._write = self._worker.run(self._storage.write, batch)
+        self._write.add_done_callback(lambda done: self._on_written(done, number))
+
+    def _take_jobs(self) -> list[_Job]:
+        """Return the queued jobs that fit into one write, at least one.
+
+        Only the first job of a write may contain a snapshot: a snapshot replaces the log, so
+        earlier entries must be written before it.
+        """
+        end = 1
+        while end < len(self._jobs) and self._jobs[end].batch.snapshot is None:
+            end += 1
+        jobs = self._jobs[:end]
+        del self._jobs[:end]
+        return jobs
+
+    def _on_written(self, done: asyncio.Future[None], number: int) -> None:
+        """Start the next write, and report that the Readies up to `number` are durable."""
+        if done.cancelled():
+            return
+        error = done.exception()
+        if error is not None:
+            # `_write` remains set, so nothing is written after a failed write.
+            self._fail(error)
+            return
+        self._write = None
+        if self._is_synced:
+            self._record_flush(self._write_start, done.get_loop().time())
+            if self._latencies.is_on:
+                self._latencies.disk_sync.observe_since(self._write_start)
+        while self._jobs and _can_defer(self._jobs[0].batch):
+            number, batch = self._jobs.pop(0)
+            self._deferred_hard_state = batch.hard_state or self._deferred_hard_state
+        if self._jobs:
+            self._start_write()
+        self._on_persisted(number)
+        self._maybe_finish()
+
+    def _record_flush(self, start: float, end: float) -> None:
+        seconds = end - start
+        if self._flushes and start - sum(self._flushes[-1]) >= _FLUSH_MEMORY:
+            self._flushes.clear()
+        if not self._flushes or max(start - self._flushes[-1][0], seconds) >= _SAMPLE_INTERVAL:
+            self._flushes.append((start, seconds))
+            self._typical_seconds = median_low(each for _, each in self._flushes)
+        if 2 * seconds >= self._typical_seconds:
+            self._typical_flush_start = start
+
+    def _fail(self, error: BaseException) -> None:
+        self._failure = error
+        if self._finished is not None and not self._finished.done():
+            self._finished.set_exception(error)
+
+    def _maybe_finish(self) -> None:
+        if self._finished is None or self._finished.done():
+            return
+        if self._failure is not None:
+            self._finished.set_exception(self._failure)
+        elif self._closing and self._write is None:
+            self._finished.set_result(None)
+
+
+def _can_defer(batch: WriteBatch) -> bool:
+    """Return True if `batch` is empty or has only a new commit index."""
+    return (
+        not batch.must_sync
+        and not batch.entries
+        and batch.snapshot is None
+        and batch.membership is None
+    )
+
+
+def merge(batches: Sequence[WriteBatch]) -> WriteBatch:
+    """Return one batch that has the same effect as `batches` in sequence.
+
+    Only the first one may contain a snapshot.
+    """
+    if len(batches) == 1:
+        return batches[0]
+    entries: list[Entry] = []
+    merged = WriteBatch(snapshot=batches[0].snapshot, entries=entries, must_sync=False)
+    for batch in batches:
+        if batch.entries:
+            _truncate_and_append(entries, batch.entries)
+        if batch.hard_state is not None:
+            merged.hard_state = batch.hard_state
+        if batch.membership is not None:
+            merged.membership = batch.membership
+        merged.must_sync = merged.must_sync or batch.must_sync
+    return merged
+
+
+def _truncate_and_append(entries: list[Entry], new: Sequence[Entry]) -> None:
+    """Append `new`, and remove the entries that it overwrites.
+
+    If `new` starts before all of `entries`, it replaces them completely. The storage truncates its
+    log from there on.
+    """
+    if entries:
+        keep = new[0].index - entries[0].index
+        if keep < len(entries):
+            del entries[max(keep, 0) :]
+    entries.extend(new)
+
+
+class _InFlightBatch(NamedTuple):
+    """The Ready `number`, whose entries or snapshot are not durable yet."""
+
+    number: int
+    #: Index of the first entry, or 0 if the batch has none.
+    first_index: int
+    has_snapshot: bool
+
+
+class WriteBehindLog:
+    """The core's view of the log: the storage, and on top of it the batches that are being written.
+
+    The core reads the entries of a Ready as stored as soon as the Ready was passed to LogWriter
+    (see `Ready`, point 5). This class returns the entries until the storage has them.
+
+    `on_missing(index, to)` is called when the core needs a snapshot that does not exist. The core
+    requests it again at the follower's next response.
+
+    Invariant: `_entries` are contiguous from the index `_offset` on. If several batches in flight
+    have an entry at one index, `_entries` has that of the latest batch.
+    """
+
+    def __init__(self, storage: StableStorage, on_missing: Callable[[int, int], None]) -> None:
+        self._storage = storage
+        self._on_missing = on_missing
+        #: Returns True while this node's snapshot must not be sent, because it may be wrong.
+        self.withholds_snapshot: Callable[[], bool] = lambda: False
+        self._entries: list[Entry] = []
+        self._offset = 0
+        self._snapshot: Snapshot | None = None
+        self._batches: deque[_InFlightBatch] = deque()
+
+    def add_in_flight(
+        self, number: int, snapshot: Snapshot | None, entries: Sequence[Entry]
+    ) -> None:
+        """Show the snapshot and the entries of Ready `number` as stored."""
+        if snapshot is not None:
+            self._snapshot = snapshot
+            self._entries = []
+        if entries:
+            _truncate_and_append(self._entries, entries)
+            self._offset = self._entries[0].index
+        if snapshot is not None or entries:
+            first = entries[0].index if entries else 0
+            self._batches.append(_InFlightBatch(number, first, snapshot is not None))
+
+    def remove_in_flight(self, number: int) -> None:
+        """Remove the batches up to Ready `number`, which the storage contains now."""
+        if not self._batches or self._batches[0].number > number:
+            return
+        while self._batches and self._batches[0].number <= number:
+            self._batches.popleft()
+        if not any(batch.has_snapshot for batch in self._batches):
+            self._snapshot = None
+        remaining = [batch.first_index for batch in self._batches if batch.first_index]
+        if not remaining:
+            self._entries = []
+        elif min(remaining) > self._offset:
+            del self._entries[: min(remaining) - self._offset]
+            self._offset = min(remaining)
+
+    # -- the core's Storage -----------------------------------------------------------------
+
+    def initial_state(self) -> RaftState:
+        return self._storage.initial_state()
+
+    def entries(self, low: int, high: int, max_size_bytes: int | None = None) -> list[Entry]:
+        if not self._entries or high <= self._offset:
+            return self._storage.entries(low, high, max_size_bytes)
+        if low >= self._offset:
+            in_flight = self._entries[low - self._offset : high - self._offset]
+            return limit_size(in_flight, max_size_bytes)
+        stored = self._storage.entries(low, self._offset, max_size_bytes)
+        if len(stored) < self._offset - low:  # the size limit has ended the list
+            return stored
+        return limit_size(stored + self._entries[: high - self._offset], max_size_bytes)
+
+    def term(self, index: int) -> int:
+        if self._entries and index >= self._offset:
+            if index - self._offset < len(self._entries):
+                return self._entries[index - self._offset].term
+        elif self._snapshot is not None and index == self._snapshot.metadata.index:
+            return self._snapshot.metadata.term
+        return self._storage.term(index)
+
+    def first_index(self) -> int:
+        if self._snapshot is not None:
+            return self._snapshot.metadata.index + 1
+        return self._storage.first_index()
+
+    def last_index(self) -> int:
+        if self._entries:
+            return self._offset + len(self._entries) - 1
+        if self._snapshot is not None:
+            return self._snapshot.metadata.index
+        return self._storage.last_index()
+
+    def snapshot(self, request_index: int, to: int) -> Snapshot:
+        if self.withholds_snapshot():
+            raise SnapshotTemporarilyUnavailable("the state of this node is wrong")
+        try:
+            return self._storage.snapshot(request_index, to)
+        except SnapshotTemporarilyUnavailable:
+            self._on_missing(request_index, to)
+            raise

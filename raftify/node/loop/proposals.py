@@ -1,0 +1,511 @@
+"""Proposals and linearizable reads: passes them to the core in batches, and resolves their futures.
+
+Only the leader accepts these requests. On another node they fail with NotLeader; `LeaderClient` is
+the part that sends them to the leader.
+
+Proposals: each iteration of ReadyLoop takes up to 4,096 from the queue. The batch must fit into the
+storage quota, and into `max_uncommitted_size`, of which a sixteenth is kept for small batches. A
+single proposal may exceed that size if nothing else is uncommitted. A batch that does not fit is
+halved again and again, so that only the proposals that do not fit fail, with QuotaExceeded or
+Overloaded. `LeaderClock` writes the time into the batch, and the core appends it. `EntryWaiters`
+keeps each future until the state machine has applied the entry.
+
+Example: a proposal is appended at index 7 in term 3. If entry 7 is applied with term 3, the caller
+gets the result of `apply`, or its rejection as an error. If the entry has term 4, another leader
+has replaced it, and the caller gets ProposalDropped. Usually this node notices earlier that it has
+lost its leadership, and ReadyLoop fails the future with OutcomeUnknown.
+
+A read waits until all committed entries are applied. If a burst of proposals went into the log
+faster than `apply` runs, reads would fail long after its end. So the leader admits only as many
+unapplied entries as it has applied in the last second, plus a fixed number. The others wait in the
+queue. At each tick, such a proposal fails with Overloaded if its deadline has passed. So does a
+large one behind `max_uncommitted_size` waiting bytes. If the disks are full, all of them fail with
+QuotaExceeded.
+
+Reads: all reads of one iteration form a *round*, which is one `read_index` request to the core.
+By default, the core answers when a quorum has confirmed the leader. `ReadWaiters` then gives the
+read index to all reads of the round. The callers wait until that index is applied, and run their
+queries (`ReadBatcher`). Beyond `Config.max_pending_requests` waiting reads, a new one fails with
+Overloaded.
+
+Invariants:
+
+- A future is matched to its entry by term and index, never by data in the entry. Only term and
+  index distinguish the entry from another one that replaced it.
+- Proposals are appended in the order of the queue. One that is cancelled there is dropped.
+- The program can restrict a proposal to one term. In another term it fails with NotLeader.
+- If the state machine has a `proposal_refusal`, only entries of `Leadership.append` are appended.
+- If it has an `entry_type`, only proposals that this class can decode are appended.
+- Deadlines are checked at each tick, without a timer for each request. An entry whose deadline has
+  passed can still take effect.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from itertools import repeat
+from math import ceil
+from operator import itemgetter
+from typing import Final, Generic, TypeVar
+
+from raftify.core.types import Entry, EntryType, Role
+from raftify.errors import (
+    DeadlineExceeded,
+    NodeStopped,
+    NotLeader,
+    Overloaded,
+    ProposalDropped,
+    QuotaExceeded,
+    RaftifyError,
+    Rejected,
+    RejectEntry,
+    UnsupportedCommand,
+)
+from raftify.errors.text import short_line
+from raftify.node.apply.applier import EMPTY_PROPOSAL
+from raftify.node.context import NodeContext
+from raftify.node.loop.clock import LeaderClock
+from raftify.node.loop.commit_broadcaster import CommitBroadcaster
+from raftify.node.loop.quota import StorageQuota
+from raftify.node.loop_queue import Proposal
+from raftify.sessions import (
+    LEADER_HEADER,
+    RESERVE_HEADER,
+    Rejection,
+    data_for_apply,
+)
+from raftify.state_machine import AbstractLogEntry
+
+T = TypeVar("T")
+
+#: Maximum number of proposals in one iteration of ReadyLoop, so that heartbeats are not delayed.
+_MAX_PROPOSALS_PER_ITERATION: Final = 4096
+#: A batch of more bytes must leave a sixteenth of `max_uncommitted_size` free. So a flood of large
+#: proposals does not keep small ones out, such as the renewals of leases.
+_SMALL_BYTES: Final = 4096
+#: The unapplied entries beyond those of one second. With fewer, a burst is split into small
+#: batches, which lowers the write rate. So the lower number applies only while `apply` is behind.
+_EXTRA_ENTRIES: Final = 1024
+_EXTRA_ENTRIES_WHILE_BEHIND: Final = 256
+
+#: Each of them returns one field of a `Proposal`.
+_FIELDS: Final = tuple(itemgetter(position) for position in range(4))
+
+_NO_MAJORITY: Final = (
+    "the leader has no answer from a majority of the members. `raftify-cli status` shows which "
+    "ones are down or slow"
+)
+_SLOW_APPLY: Final = (
+    "the state machine applies the log too slowly. Look for slow code or a slow disk, or use a "
+    "longer timeout"
+)
+
+
+class RequestQueue:
+    """Passes the queued proposals and reads to the core, once in each iteration of ReadyLoop."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        quota: StorageQuota,
+        clock: LeaderClock,
+        broadcaster: CommitBroadcaster,
+    ) -> None:
+        self._raw = context.raw
+        self._state = context.state
+        self._queue = context.queue
+        self._quota = quota
+        self._clock = clock
+        self._broadcaster = broadcaster
+        self._not_leader = context.loop_executor.not_leader
+        self._max_reads = context.config.max_pending_requests
+        self._max_uncommitted_bytes = context.config.raft_config.max_uncommitted_size
+        #: The reads that wait for the next round, with their deadlines.
+        self._new_reads: list[tuple[asyncio.Future[int], float]] = []
+        #: The applied and the committed index at each tick of the last second.
+        self._ticks = deque([(0, 0)], maxlen=ceil(1 / context.config.tick_interval))
+        self.proposals: EntryWaiters[bytes] = EntryWaiters("proposal", self._explain_delay)
+        self.reads = ReadWaiters()
+
+    def _explain_delay(self, index: int) -> str:
+        """Return why the entry at `index` is not applied yet, and the next step."""
+        if index > self._state.committed:
+            return _NO_MAJORITY
+        return self._state.explain_delay(_SLOW_APPLY)
+
+    def read(self, future: asyncio.Future[int], deadline: float) -> None:
+        """Request a read index for `future`. All reads of one iteration share one round.
+
+        Raises:
+            Overloaded: too many reads are pending already.
+            NodeStopped: the node is not running.
+        """
+        self._queue.check_open()
+        if len(self._new_reads) + len(self.reads) >= self._max_reads:
+            raise Overloaded(f"{self._max_reads} reads are pending already; retry more slowly")
+        self._new_reads.append((future, deadline))
+        self._queue.wake()
+
+    def process(self) -> None:
+        """Pass the queued requests to the core."""
+        if self._queue.proposals:
+            self._process_proposals()
+        if self._new_reads:
+            self._process_reads()
+
+    def on_applied(self, entries: Sequence[Entry], results: Sequence[bytes]) -> None:
+        """Resolve the proposals of `entries`, which the state machine has applied."""
+        if self._queue.proposals:
+            self._queue.wake()  # they may have waited for these entries
+        if not self.proposals:
+            return
+        for entry, result in zip(entries, results, strict=True):
+            future = self.proposals.pop(entry.term, entry.index)
+            if future is None:
+                continue
+            if type(result) is Rejection:
+                future.set_exception(result.error())
+            else:
+                future.set_result(result)
+
+    def expire(self, now: float) -> None:
+        """Fail the requests whose deadline has passed."""
+        self._ticks.append((self._state.applied, self._state.committed))
+        if self._queue.proposals:
+            self._shorten_queue(now)
+        self.proposals.expire(now)
+        self.reads.expire(now)
+
+    def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail all pending requests. Called when the node stops."""
+        self._fail_queued(make_error)
+        for read, _ in self._new_reads:
+            _fail(read, make_error())
+        self._new_reads.clear()
+        self.proposals.fail_all(make_error)
+        self.reads.fail_all(make_error)
+
+    def _fail_queued(self, make_error: Callable[[], RaftifyError]) -> None:
+        for _, future, _, _ in self._queue.proposals:
+            _fail(future, make_error())
+        self._queue.proposals.clear()
+
+    def _shorten_queue(self, now: float) -> None:
+        """Fail the waiting proposals that are late, and the large ones that exceed the bytes."""
+        kept: list[Proposal] = []
+        size = 0
+        for proposal in self._queue.proposals:
+            data, future, deadline, _ = proposal
+            is_full = len(data) > _SMALL_BYTES and size + len(data) > self._max_uncommitted_bytes
+            if deadline <= now or (is_full and size):
+                problem = f"{len(kept)} proposals with {size} bytes wait before this one"
+                _fail(future, Overloaded(f"the leader is busy: {problem}; retry more slowly"))
+            elif not future.done():
+                kept.append(proposal)
+                size += len(data)
+        self._queue.proposals[:] = kept
+
+    def _process_proposals(self) -> None:
+        if self._raw.role is not Role.LEADER:
+            self._fail_queued(self._not_leader)
+        elif (room := self._free_places()) > 0:
+            self._propose_first(min(room, _MAX_PROPOSALS_PER_ITERATION))
+        else:
+            self._refuse_without_space()
+
+    def _free_places(self) -> int:
+        """Return the number of entries that the limit for unapplied entries admits now."""
+        applied = self._state.applied
+        old_applied, old_committed = self._ticks[0]
+        is_behind = applied < old_committed
+        extra = _EXTRA_ENTRIES_WHILE_BEHIND if is_behind else _EXTRA_ENTRIES
+        limit = applied - old_applied + extra
+        return limit - (self._raw.last_index - applied)
+
+    def _refuse_without_space(self) -> None:
+        """Fail the waiting proposals if the storage quota admits no entry.
+
+        The unapplied entries can wait for space, too. The proposals would then only time out.
+        """
+        try:
+            self._quota.check(0, 1, use_reserve=True)
+        except QuotaExceeded as error:
+            self._fail_queued(partial(copy.copy, error))
+
+    def _propose_first(self, count: int) -> None:
+        """Remove the first `count` proposals from the queue, and append or fail them."""
+        queued = self._queue.proposals
+        batch = queued[:count]
+        del queued[:count]
+        if queued:
+            self._queue.wake()
+        if refusal := self._state.proposal_refusal:
+            for data, future, _, term in batch:
+                if not (term and data.startswith((LEADER_HEADER, RESERVE_HEADER))):
+                    _fail(future, RejectEntry(refusal))
+        if self._state.entry_type is not None:
+            _refuse_undecodable(self._state.entry_type, batch)
+        pending = []
+        for proposal in batch:
+            _, future, _, term = proposal
+            if not future.done() and (not term or self._check_term(future, term)):
+                pending.append(proposal)
+        self._propose(pending)
+
+    def _check_term(self, future: asyncio.Future[bytes], wanted: int) -> bool:
+        """Return True if the current term is `wanted`. Otherwise fail `future` with NotLeader."""
+        term = self._raw.term
+        if wanted == term:
+            return True
+        future.set_exception(
+            NotLeader(
+                f"the proposal is for the leader of term {wanted}, but the term is now {term}; "
+                "nothing was appended"
+            )
+        )
+        return False
+
+    def _propose(self, proposals: list[Proposal]) -> None:
+        """Append `proposals` as one batch if it fits, and otherwise in parts. Fail the rest."""
+        if not proposals:
+            return
+        # Optimized: `zip(*proposals)` creates an iterator for each proposal, and so many new
+        # objects start the garbage collector.
+        payloads, futures, deadlines, terms = (list(map(field, proposals)) for field in _FIELDS)
+        size = sum(map(len, payloads))
+        if size > self._max_uncommitted_bytes and len(proposals) > 1:
+            # If nothing else is uncommitted, the core accepts a batch of any size.
+            self._propose_halves(proposals)
+            return
+        # Only a single proposal of this node's program, which alone can set a term, may use the
+        # reserve of the quota. In a batch that does not fit, the halving below isolates it.
+        use_reserve = len(terms) == 1 and terms[0] > 0 and payloads[0].startswith(RESERVE_HEADER)
+        try:
+            if size > _SMALL_BYTES:
+                self._check_uncommitted(size)
+            self._quota.check(size, len(proposals), use_reserve=use_reserve)
+            term, index = self._propose_entries(self._clock.stamp(payloads, terms), futures)
+        except (Overloaded, QuotaExceeded) as error:
+            if len(proposals) == 1:
+                _fail(futures[0], error)
+                return
+            # The core accepts all entries of a batch or none. Half of them may fit.
+            self._propose_halves(proposals)
+            return
+        except Rejected as error:
+            # An exception that many tasks raise would collect all their tracebacks.
+            for future in futures:
+                _fail(future, copy.copy(error))
+            return
+        self._quota.admit(size, len(proposals))
+        self._clock.on_appended()
+        self._broadcaster.on_sent()
+        self.proposals.add_all(term, index, futures, deadlines)
+
+    def _check_uncommitted(self, size: int) -> None:
+        """Raise Overloaded if `size` bytes would use the space that is kept for small batches."""
+        uncommitted = self._raw.uncommitted_size
+        if uncommitted and uncommitted + size > self._max_uncommitted_bytes * 15 // 16:
+            raise Overloaded(
+                f"{uncommitted} bytes of proposals are uncommitted, and max_uncommitted_size "
+                "allows only small ones now; retry later"
+            )
+
+    def _propose_entries(
+        self, payloads: Sequence[bytes], futures: Sequence[asyncio.Future[bytes]]
+    ) -> tuple[int, int]:
+        """Append `payloads`; return the term and the index of the first entry."""
+        normal = EntryType.NORMAL
+        try:
+            return self._raw.propose_batch(
+                [Entry(normal, 0, 0, data, b"" if data else EMPTY_PROPOSAL) for data in payloads]
+            )
+        except Rejected:
+            raise
+        except Exception as error:
+            # The node stops with this error. The futures are in no queue anymore, so
+            # `reject_pending` would not find them.
+            for future in futures:
+                _fail(future, NodeStopped(f"the node stopped because of: {error}"))
+            raise
+
+    def _propose_halves(self, proposals: list[Proposal]) -> None:
+        half = len(proposals) // 2
+        self._propose(proposals[:half])
+        self._propose(proposals[half:])
+
+    def _process_reads(self) -> None:
+        reads, self._new_reads = self._new_reads, []
+        if self._raw.role is not Role.LEADER:
+            for future, _ in reads:
+                _fail(future, self._not_leader())
+            return
+        self._raw.read_index(self.reads.start_round(reads))
+
+
+class EntryWaiters(Generic[T]):
+    """Futures that wait until the entry at their index is applied.
+
+    Args:
+        kind: names the entries in error messages.
+        explain_delay: returns the cause of a timeout for the entry at an index.
+    """
+
+    def __init__(
+        self, kind: str, explain_delay: Callable[[int], str] = lambda _: _NO_MAJORITY
+    ) -> None:
+        self._kind = kind
+        self._explain_delay = explain_delay
+        #: By index: the term of the entry, the future, and its deadline.
+        self._waiters: dict[int, tuple[int, asyncio.Future[T], float]] = {}
+        #: No deadline is earlier than this, so `expire` need not search before.
+        self._next_deadline = float("inf")
+
+    def __len__(self) -> int:
+        return len(self._waiters)
+
+    def add(self, *, term: int, index: int, future: asyncio.Future[T], deadline: float) -> None:
+        self.add_all(term, index, [future], [deadline])
+
+    def add_all(
+        self,
+        term: int,
+        index: int,
+        futures: Sequence[asyncio.Future[T]],
+        deadlines: Sequence[float],
+    ) -> None:
+        """Add the futures of the consecutive entries from `index` on."""
+        self._waiters.update(enumerate(zip(repeat(term), futures, deadlines), index))
+        self._next_deadline = min(self._next_deadline, *deadlines)
+
+    def pop(self, term: int, index: int) -> asyncio.Future[T] | None:
+        """Remove and return the future that waits for this entry, or None.
+
+        A future that waits for another entry at the same index fails: that entry was replaced and
+        will never be applied.
+        """
+        waiter = self._waiters.pop(index, None)
+        if waiter is None:
+            return None
+        wanted_term, future, _ = waiter
+        if future.done():
+            return None
+        if wanted_term == term:
+            return future
+        future.set_exception(
+            ProposalDropped(
+                f"the {self._kind} at index {index} of term {wanted_term} was replaced by an "
+                f"entry of term {term}; it will never take effect"
+            )
+        )
+        return None
+
+    def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
+        waiters, self._waiters = self._waiters, {}
+        self._next_deadline = float("inf")
+        for _, future, _ in waiters.values():
+            if not future.done():
+                future.set_exception(make_error())
+
+    def expire(self, now: float) -> None:
+        """Fail the futures whose deadline has passed."""
+        if now < self._next_deadline:
+            return
+        self._next_deadline = float("inf")
+        for index, (_, future, deadline) in list(self._waiters.items()):
+            if deadline > now and not future.done():
+                self._next_deadline = min(self._next_deadline, deadline)
+                continue
+            del self._waiters[index]
+            if not future.done():
+                future.set_exception(
+                    DeadlineExceeded(
+                        f"the {self._kind} was not complete before its deadline, and may still "
+                        f"take effect: {self._explain_delay(index)}"
+                    )
+                )
+
+
+class ReadWaiters:
+    """Futures that wait for a read index. The reads of one round share a token."""
+
+    def __init__(self) -> None:
+        self._last_token = 0
+        self._count = 0
+        self._rounds: dict[bytes, list[tuple[asyncio.Future[int], float]]] = {}
+
+    def __len__(self) -> int:
+        return self._count
+
+    def start_round(self, reads: list[tuple[asyncio.Future[int], float]]) -> bytes:
+        """Add pairs of future and deadline; return the token of their round."""
+        self._last_token += 1
+        token = self._last_token.to_bytes(8, "big")
+        self._rounds[token] = reads
+        self._count += len(reads)
+        return token
+
+    def _pop(self, token: bytes) -> list[tuple[asyncio.Future[int], float]]:
+        reads = self._rounds.pop(token, [])
+        self._count -= len(reads)
+        return reads
+
+    def resolve(self, token: bytes, index: int) -> None:
+        for future, _ in self._pop(token):
+            if not future.done():
+                future.set_result(index)
+
+    def drop(self, token: bytes, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail the reads of a round that the core dropped."""
+        for future, _ in self._pop(token):
+            if not future.done():
+                future.set_exception(make_error())
+
+    def fail_all(self, make_error: Callable[[], RaftifyError]) -> None:
+        for token in list(self._rounds):
+            self.drop(token, make_error)
+
+    def expire(self, now: float) -> None:
+        """Fail the reads whose deadline has passed."""
+        for token, reads in list(self._rounds.items()):
+            pending = []
+            for future, deadline in reads:
+                if future.done():
+                    continue
+                if deadline > now:
+                    pending.append((future, deadline))
+                else:
+                    future.set_exception(
+                        DeadlineExceeded(f"the read was not confirmed in time: {_NO_MAJORITY}")
+                    )
+            self._count -= len(reads) - len(pending)
+            if pending:
+                self._rounds[token] = pending
+            else:
+                del self._rounds[token]
+
+
+def _refuse_undecodable(kind: type[AbstractLogEntry], batch: list[Proposal]) -> None:
+    """Fail the proposals that `kind` cannot decode.
+
+    The error is not RejectEntry, which a `Session` takes as the result of all its attempts. The
+    leader of another release can have appended an earlier attempt.
+    """
+    for entry, future, _, _ in batch:
+        try:
+            if (data := data_for_apply(entry)) is not None:
+                kind.decode(data)
+        except Exception as error:  # noqa: BLE001 - passed to the caller
+            text = f"the leader cannot decode the proposal: {type(error).__name__}: {error}"
+            _fail(future, UnsupportedCommand(short_line(text)))
+
+
+def _fail(future: asyncio.Future[bytes] | asyncio.Future[int], error: RaftifyError) -> None:
+    """Set `error`, unless the caller has cancelled the future."""
+    with suppress(asyncio.InvalidStateError):
+        future.set_exception(error)

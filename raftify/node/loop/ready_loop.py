@@ -1,0 +1,479 @@
+"""ReadyLoop: the task that owns the core, and processes its queue and its Readies.
+
+The core (`RawNode`) does no I/O. It returns its work as a `Ready`: messages to send, data to
+persist and entries to apply. This task does that work without waiting for the disk, the network or
+the state machine, so that none of them delays heartbeats. Other tasks reach it through
+`ReadyLoopQueue`. One iteration does the following, in this order:
+
+1. It passes the messages of peers to the core. It filters them first: health probes go to
+   `on_probe`, and the storage quota can shorten an append. Proposals, reads and transfers that
+   arrive as Raft messages are ignored, because members send these requests as RPCs. A node
+   that is stopping ignores the leader's request to campaign (see `LeaderTransfer`).
+2. It runs the queued function calls, and passes proposals and reads to the core.
+3. It lets `CatchUpPacer` send old entries to followers.
+4. If a tick is due, it expires deadlines, and advances the timers of the core unless `SlowDisks` or
+   `RuntimeConfig` holds them.
+5. It completes the Readies that have become durable, and starts new ones.
+6. It copies role, leader, term and commit index to `NodeState`. If this node has lost its
+   leadership, waiting proposals fail with OutcomeUnknown, and waiting reads with NotLeader.
+
+Example: a follower steps an append with entry 7. Ready 12 contains the entry and the response. The
+loop passes the entry to `LogWriter`, keeps the response, and continues with other work. When Ready
+12 is durable, a later iteration sends the response. When entry 7 is committed, another Ready
+contains it. The loop passes it to `ConfChangeApplier`, in case it changes the membership, and then
+to `Applier`. A leader sends its appends at once, while it writes the same entries.
+
+The loop also starts the log of a new node with the first membership (`bootstrap`, `first_log`), and
+starts an election on request (`campaign_when_idle`).
+
+Invariants:
+
+- While the node runs, only this task changes `RawNode`. An iteration contains no `await`.
+- Steps 1 and 5 each end after about 20 ms, and leave the rest to the next iteration.
+- A vote or an append response is sent only after its Ready and all earlier ones are durable. A
+  received snapshot is restored only then, too.
+- A changed membership is synced with its Ready. A response reports no commit index whose membership
+  changes are not on the disk.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from raftify.core.ready import Ready
+from raftify.core.types import Message, MessageType, Role, Snapshot
+from raftify.errors import MalformedMessage, OutcomeUnknown, RaftifyError, Rejected
+from raftify.node.apply.applier import Applier
+from raftify.node.context import NodeContext
+from raftify.node.loop.catch_up import CatchUpPacer
+from raftify.node.loop.commit_broadcaster import CommitBroadcaster
+from raftify.node.loop.conf_applier import ConfChangeApplier
+from raftify.node.loop.log_writer import LogWriter, WriteBehindLog
+from raftify.node.loop.proposals import RequestQueue
+from raftify.node.loop.quota import REPORTS, StorageQuota
+from raftify.node.loop.slow_disks import SlowDisks
+from raftify.peers import Membership, label_of
+from raftify.storage.interface import WriteBatch
+from raftify.wire.probe import is_probe
+from raftify.wire.records import SnapshotDescriptor
+
+#: Seconds that one iteration spends on messages at most, and then on Readies.
+_ITERATION_BUDGET: Final = 0.02
+#: Minimum seconds between two warnings about invalid messages.
+_WARNING_INTERVAL: Final = 30.0
+#: Message types that followers of raft-rs forward to their leader. Nodes of this package use RPCs
+#: instead, which return a result. The leader checks RPCs, but would not check these messages.
+_FORWARDED: Final = frozenset(
+    {
+        MessageType.PROPOSE,
+        MessageType.READ_INDEX,
+        MessageType.READ_INDEX_RESP,
+        MessageType.TRANSFER_LEADER,
+    }
+)
+#: Message types with which a member can start the log of a new node, see `ReadyLoop.first_log`.
+_FIRST_MESSAGES: Final = frozenset(
+    {MessageType.REQUEST_VOTE, MessageType.APPEND, MessageType.HEARTBEAT}
+)
+#: Message types in which a follower reports its commit index.
+_RESPONSES: Final = frozenset({MessageType.APPEND_RESPONSE, MessageType.HEARTBEAT_RESPONSE})
+
+
+class _InFlightReady(NamedTuple):
+    """A Ready that is not durable yet, with the actions that must wait for it."""
+
+    number: int
+    messages: list[Message]
+    snapshot: Snapshot | None
+    membership: Membership | None
+
+
+class ReadyLoop:
+    """Steps RawNode with everything in `ReadyLoopQueue`, and processes its Readies."""
+
+    #: Receives the health probes of members. `RaftNode` sets it after it has created
+    #: `HealthProbes`.
+    on_probe: Callable[[Message], None]
+
+    def __init__(
+        self,
+        context: NodeContext,
+        *,
+        log: WriteBehindLog,
+        writer: LogWriter,
+        applier: Applier,
+        conf_changes: ConfChangeApplier,
+        requests: RequestQueue,
+        quota: StorageQuota,
+        pacer: CatchUpPacer,
+        broadcaster: CommitBroadcaster,
+        slow_disks: SlowDisks,
+    ) -> None:
+        self._log = log
+        self._writer = writer
+        self._applier = applier
+        self._conf_changes = conf_changes
+        self._requests = requests
+        self._quota = quota
+        self._pacer = pacer
+        self._broadcaster = broadcaster
+        self._slow_disks = slow_disks
+        self._context = context
+        self._raw = context.raw
+        self._state = context.state
+        self._queue = context.queue
+        self._not_leader = context.loop_executor.not_leader
+        self._transport = context.transport
+        self._addresses = context.addresses
+        self._activity = context.activity
+        self._latencies = context.latencies
+        #: The last term in which this node has known a leader.
+        self._leader_term = 0
+        self._logger = context.logger
+        #: The Readies that `LogWriter` has not reported as durable yet, oldest first.
+        self._in_flight: deque[_InFlightReady] = deque()
+        self._campaign_requested = False
+        self._next_warning = 0.0
+        #: The first log of the cluster that this new node belongs to, until it is stored. That
+        #: happens at the first vote request, append or heartbeat. Until then this node stays new,
+        #: so it can still create another cluster if the other nodes lose their disks.
+        self.first_log: Snapshot | None = None
+
+    # -- the loop ---------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Process the queue until cancelled. Raises the error that the core failed with."""
+        self._run_once()
+        while True:
+            await self._queue.wait()
+            self._run_once()
+
+    def _run_once(self) -> None:
+        if self._queue.messages:
+            self._step_messages()
+        if self._queue.calls:
+            self._run_calls()
+        self._requests.process()
+        self._pacer.process()
+        self._process_tick()
+        self._process_readies()
+        self._publish_state()
+
+    def _step_messages(self) -> None:
+        loop = asyncio.get_running_loop()
+        now = loop.time()
+        end = now + _ITERATION_BUDGET
+        messages = self._queue.messages
+        while messages:
+            if (now := loop.time()) >= end:
+                self._queue.wake()
+                break
+            message = messages.popleft()
+            try:
+                if not message.term and is_probe(message):
+                    # A probe does not count as contact: a member whose disk hangs sends them, too.
+                    self.on_probe(message)
+                    continue
+                # A leader counts only responses of its term. A member that receives nothing still
+                # sends requests for votes, or the contact messages of `OwnMembership`.
+                if not self._state.is_leader or (
+                    message.msg_type in REPORTS and message.term == self._raw.term
+                ):
+                    self._activity.record_contact(message.from_, now)
+                if message.msg_type in _FORWARDED or (
+                    self._state.is_quitting and message.msg_type is MessageType.TIMEOUT_NOW
+                ):
+                    self._logger.debug("ignored %s", message.msg_type.name)
+                    continue
+                if self.first_log is not None and message.msg_type in _FIRST_MESSAGES:
+                    first, self.first_log = self.first_log, None
+                    self._raw.bootstrap(first)
+                if message.msg_type is MessageType.APPEND:
+                    message = self._quota.limit_append(message)
+                elif message.msg_type in REPORTS:
+                    self._quota.on_report(message)
+                    # The contact messages of `OwnMembership` are responses of an old term. They
+                    # never set `applied`, so they must not count as a report.
+                    if message.term == self._raw.term:
+                        self._activity.record_state(message)
+                self._raw.step(message)
+                if message.msg_type is MessageType.SNAPSHOT and not self._state.cluster_uid:
+                    self._bind_to_cluster()
+            except MalformedMessage as error:
+                self._warn_of_invalid_message(error, now)
+            except Rejected as error:
+                # For example, a late response of a removed member. Raft does not depend on it.
+                self._logger.debug("ignored %s: %s", message.msg_type.name, error)
+            if message.msg_type is MessageType.SNAPSHOT:
+                self._discard_if_rejected(message.snapshot)
+        self._queue.notify_capacity()
+
+    def _warn_of_invalid_message(self, error: MalformedMessage, now: float) -> None:
+        if now >= self._next_warning:
+            self._next_warning = now + _WARNING_INTERVAL
+            self._logger.warning("ignored an invalid message: %s", error)
+
+    def _discard_if_rejected(self, received: Snapshot | None) -> None:
+        """Delete the file of a snapshot that the core has not taken. It can have gigabytes."""
+        if received is None or self._raw.snap() == received:
+            return
+        context = self._context
+        with suppress(MalformedMessage):  # such a snapshot names no file
+            if file_id := SnapshotDescriptor.decode(received.data).file_id:
+                work = context.executors.storage.run(context.storage.discard_snapshot_file, file_id)
+                context.background.add(work, "delete a rejected snapshot")
+
+    def _run_calls(self) -> None:
+        calls = self._queue.calls
+        while calls:
+            try:
+                calls.popleft()()
+            except Rejected as error:
+                self._logger.debug("ignored a report: %s", error)
+
+    def _process_tick(self) -> None:
+        # Messages are processed before the tick: after a pause of the process, a heartbeat in the
+        # queue must reset the election timer before the timer expires.
+        if not self._queue.tick_due:
+            return
+        self._queue.tick_due = False
+        now = asyncio.get_running_loop().time()
+        self._requests.expire(now)
+        self._conf_changes.waiters.expire(now)
+        self._broadcaster.on_tick(now)
+        # A storage that raised LogTemporarilyUnavailable does not report when it has the entries,
+        # so the core reads them again at every tick. Without such entries the call has no effect.
+        self._raw.on_entries_fetched()
+        enabled = self._state.runtime_config
+        if enabled.tick and not self._slow_disks.skips_tick(self._leader_term):
+            # A node with a rival cluster must not become the leader (see `SplitBrainCheck`).
+            elect = enabled.elect and not self._state.rival_uid
+            self._raw.tick(heartbeat=enabled.heartbeat, elect=elect)
+
+    # -- requests of other parts of the node ------------------------------------------------
+
+    def bootstrap(self, first: Snapshot, *, campaign: bool = True) -> None:
+        """Start the log with the membership in `first`.
+
+        Args:
+            campaign: start an election when it is durable, without waiting for the timeout.
+
+        Raises:
+            ConfChangeRejected: this node has a log already.
+        """
+        self._raw.bootstrap(first)
+        self.first_log = None
+        self._bind_to_cluster()
+        if campaign:
+            self.campaign_when_idle()
+
+    def _bind_to_cluster(self) -> None:
+        """After the first snapshot, accept messages from its cluster only.
+
+        Before that, this node accepts any caller, because it may join any cluster. The messages
+        that are still in the queue may be from another cluster, so they are dropped.
+        """
+        snapshot = self._raw.snap()
+        if snapshot is not None:
+            membership = SnapshotDescriptor.decode(snapshot.data).membership
+            self._state.joining_cluster_uid = membership.cluster_uid
+            self._queue.drop_messages()
+
+    def campaign_when_idle(self) -> None:
+        """Campaign when all committed entries have been processed and all writes are durable.
+
+        A pending configuration change would prevent the campaign.
+        """
+        self._campaign_requested = True
+        self._queue.wake()
+
+    def _campaign(self) -> None:
+        reason = self._raw.why_cannot_campaign()
+        if reason is not None:
+            self._logger.debug("node %d does not campaign: %s", self._state.node_id, reason)
+            return
+        self._raw.campaign()
+        self._queue.wake()
+
+    def reject_pending(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail all pending requests. Called when the node stops."""
+        self._broadcaster.close()
+        self._requests.reject_pending(make_error)
+        self._conf_changes.fail_waiters(make_error)
+
+    # -- Readies ----------------------------------------------------------------------------
+
+    def _process_readies(self) -> None:
+        """Process Readies until there are none, or until the time budget is used up.
+
+        After a restart with a long log, each Ready contains one page of committed entries. The next
+        iteration continues, so that this node can respond to its peers in between.
+        """
+        loop = asyncio.get_running_loop()
+        end = loop.time() + _ITERATION_BUDGET
+        while True:
+            self._process_persisted()
+            if not self._raw.has_ready():
+                break
+            if loop.time() >= end:
+                self._queue.wake()
+                return
+            self._handle_ready(self._raw.ready())
+        if self._campaign_requested and not self._in_flight:
+            self._campaign_requested = False
+            self._campaign()
+
+    def _handle_ready(self, ready: Ready) -> None:
+        """Do the parts of `ready` that need no disk, and pass its data to `LogWriter`.
+
+        `_process_persisted` does the rest when the data is durable.
+        """
+        if self._latencies.is_on and ready.entries and self._raw.role is Role.LEADER:
+            self._latencies.on_appended(ready.entries[-1].index)
+        if ready.messages:
+            self._transport.send(ready.messages)
+        self._pacer.on_sent(ready.messages)
+        for read_state in ready.read_states:
+            self._requests.reads.resolve(read_state.request_ctx, read_state.index)
+        for context in ready.dropped_reads:
+            self._requests.reads.drop(context, self._not_leader)
+        membership = self._begin_snapshot(ready.snapshot)
+        committed = ready.committed_entries
+        if committed:
+            membership = self._conf_changes.apply(committed) or membership
+        if membership is not None:
+            self._state.membership = membership
+            self._addresses.publish()
+        snapshot = None if ready.snapshot.is_empty() else ready.snapshot
+        conf_applied = committed[-1].index if committed else self._state.conf_applied_index
+        if ready.persisted_messages and self._raw.committed > conf_applied:
+            cap_reported_commit(conf_applied, ready.persisted_messages)
+        self._in_flight.append(
+            _InFlightReady(ready.number, ready.persisted_messages, snapshot, membership)
+        )
+        for message in ready.persisted_messages:
+            if message.msg_type in REPORTS:  # for `PeerActivity.record_state` on the leader
+                message.applied = self._state.applied
+                message.disputes_state = self._applier.is_disputed
+                message.is_stopping = self._state.is_quitting
+        self._quota.on_ready(ready.number, ready.persisted_messages)
+        self._slow_disks.on_ready(ready)
+        self._log.add_in_flight(ready.number, snapshot, ready.entries)
+        self._writer.submit(
+            ready.number,
+            WriteBatch(
+                snapshot=snapshot,
+                entries=ready.entries,
+                hard_state=ready.hs,
+                membership=membership,
+                must_sync=ready.must_sync or membership is not None,
+            ),
+        )
+        self._raw.advance_append_async(ready)
+        if committed:
+            self._advance_applied(conf_applied)
+            self._applier.enqueue(committed)
+            self._applier.advance_to(conf_applied)
+
+    def _begin_snapshot(self, snapshot: Snapshot) -> Membership | None:
+        """Apply the membership of a received snapshot, and pause the applier until the restore."""
+        if snapshot.is_empty():
+            return None
+        membership = SnapshotDescriptor.decode(snapshot.data).membership
+        self._conf_changes.membership = membership
+        self._applier.pause_for_snapshot(snapshot.metadata.index)
+        return membership
+
+    def _advance_applied(self, index: int) -> None:
+        # For the core, an entry is "applied" when the membership contains it (decision 2). So the
+        # core does not wait for the state machine, which may be slow.
+        self._state.conf_applied_index = max(self._state.conf_applied_index, index)
+        self._raw.advance_apply_to(index)
+
+    def _process_persisted(self) -> None:
+        """Complete the Readies that are durable now."""
+        number = self._queue.persisted_number
+        if not self._in_flight or self._in_flight[0].number > number:
+            return
+        self._log.remove_in_flight(number)
+        self._raw.on_persist_ready(number)
+        self._slow_disks.on_persisted(number)
+        while self._in_flight and self._in_flight[0].number <= number:
+            _, messages, snapshot, membership = self._in_flight.popleft()
+            if membership is not None:
+                self._state.durable_membership = membership
+            if snapshot is not None:
+                self._applier.restore(snapshot)
+                self._applier.advance_to(snapshot.metadata.index)
+                self._advance_applied(snapshot.metadata.index)
+            if messages:
+                self._transport.send(messages)
+
+    # -- changes of the published state -----------------------------------------------------
+
+    def _publish_state(self) -> None:
+        """Copy the state of the core to `NodeState`, and wake the calls that wait for a change."""
+        raw, state = self._raw, self._state
+        if raw.role is not state.role or raw.leader_id != state.leader_id:
+            self._on_soft_state(raw.role, raw.leader_id)
+        state.term = raw.term
+        if state.term != self._leader_term and state.leader_id:
+            self._leader_term = state.term
+            state.leader_changes += 1
+        if (committed := raw.committed) > state.committed:
+            if state.is_leader and state.committed:  # 0 before the stored index is published
+                state.committed_as_leader += committed - state.committed
+                if self._latencies.uncommitted:
+                    self._latencies.on_committed(committed)
+            state.committed = committed
+            if raw.role is Role.LEADER and raw.skips_bcast_commit:
+                self._broadcaster.on_commit(state.committed)
+        state.notify()
+
+    def _on_soft_state(self, role: Role, leader_id: int) -> None:
+        """Publish and log a new role or leader. A former leader fails its requests."""
+        state, term = self._state, self._raw.term
+        was_leader, former_leader_id = state.role is Role.LEADER, state.leader_id
+        state.role, state.leader_id = role, leader_id
+        if role is Role.LEADER:
+            if not was_leader:
+                self._logger.info("%s became leader at term %d", state.label, term)
+                self._activity.on_become_leader(asyncio.get_running_loop().time())
+            return
+        self._latencies.uncommitted.clear()
+        if was_leader:
+            self._logger.info("%s lost leadership at term %d", state.label, term)
+            self._fail_requests_of_leader(term)
+        elif former_leader_id and former_leader_id != leader_id:
+            former = label_of(state.membership, former_leader_id)
+            self._logger.info("%s lost leader %s at term %d", state.label, former, term)
+        if leader_id and former_leader_id != leader_id:
+            leader = label_of(state.membership, leader_id)
+            self._logger.info("%s follows leader %s at term %d", state.label, leader, term)
+
+    def _fail_requests_of_leader(self, term: int) -> None:
+        def lost() -> RaftifyError:
+            return OutcomeUnknown(
+                f"{self._state.label} lost leadership (the term is now {term}) before the "
+                "entry was applied; it may still take effect"
+            )
+
+        self._requests.proposals.fail_all(lost)
+        self._conf_changes.fail_waiters(lost)
+        self._requests.reads.fail_all(self._not_leader)
+
+
+def cap_reported_commit(max_index: int, messages: Iterable[Message]) -> None:
+    """Lower `commit` to `max_index` in append and heartbeat responses. Modifies `messages`.
+
+    The leader reads `commit` as "this follower has persisted the membership up to here", and lets
+    removed nodes shut down on that basis. `max_index` is the last entry whose membership change is
+    on disk when the responses are sent; anything above it could be lost in a crash.
+    """
+    for message in messages:
+        if message.msg_type in _RESPONSES and message.commit > max_index:
+            message.commit = max_index

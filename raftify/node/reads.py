@@ -1,0 +1,352 @@
+"""ReadBatcher: lets concurrent reads share their work (thesis section 6.4).
+
+A linearizable read needs a read index: the leader's commit index, which by default a quorum
+confirms with a round of heartbeats. The node must then apply that index before it answers. A round,
+a timer and a thread switch for each read would cost far more than the read. So reads that begin
+together, and have about the same timeout, form a batch. One task does the work for the whole batch.
+
+Example: 100 queries arrive at node 2. The first one opens a batch, and the others join it until its
+task starts. The task closes the batch, gets read index 7 from the leader, and waits until node 2
+has applied entry 7. It then passes the queries to one function that answers them (`queries.py`). A
+read that arrives during the round opens the next batch, because a write at index 8 may be
+acknowledged by then. That batch collects reads until the round has ended, but for at most 10 ms.
+
+A read without a query returns the index when this node has applied it. The method
+`ReadBatcher.read_index` makes such a read, and then also waits while the state is wrong or damaged.
+A state is *wrong* if its digest differs from that of the leader or the majority. It is *damaged* if
+the files of a persistent state machine must be built again (`condition.py`).
+
+A state with a position can be old although it has applied the read index, because it was loaded
+from a bad file. So each batch with a read index also waits for `PositionCheck.verify`.
+
+A batcher for stale reads requests no index, and answers from the current state. It waits only
+while the node has no data yet (`NodeState.has_data`).
+`read` is for a caller that has a task, and `start` returns a future.
+
+A node has two batchers for its program: for linearizable and for stale reads. `ClientHandlers` has
+three more for clients: for reads on the leader, linearizable reads on any member, and stale reads.
+If this node does not lead, `ClientHandlers` calls `fail_waiting` of the batcher for reads on the
+leader. If the state is wrong, it calls `fail_waiting` of its other two batchers. The clients can
+then ask another member.
+
+A state machine that waits for disk space cannot apply a read index. If that lasts for 5 s, another
+leader has not taken over the reads, and those that wait for `apply` fail with QuotaExceeded.
+
+Invariants:
+
+- A batch accepts no further reads when it requests its read index. So the index includes all writes
+  that were acknowledged before any read of the batch began.
+- A batch has one deadline, that of its first read. At the deadline, after an error of the batch,
+  and when the node stops, all reads that have no result fail. The queries of a `State` class on
+  threads wait beyond the deadline while a debugger is active.
+- A cancelled read or a failed query does not affect the other reads. The task of a batch is
+  cancelled when its last read is released.
+- A batcher holds at most `Config.max_pending_requests` reads, and refuses more with Overloaded. A
+  read counts until it is *released*. `read` releases its read when it ends. A finished read of
+  `start` can count until its batch ends, or until the next tick.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import filterfalse
+from typing import Any, Final
+
+from raftify.errors import DeadlineExceeded, NoLeader, Overloaded, QuotaExceeded, RaftifyError
+from raftify.errors.debuggers import DebuggableTimeout
+from raftify.errors.timeouts import naming_timeout, timed_out
+from raftify.latency import Calls
+from raftify.node.apply.position_check import PositionCheck
+from raftify.node.apply.queries import AnswerQueries, Query
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.node.context import NodeContext
+from raftify.storage.log_state import BOOTSTRAP_INDEX
+
+#: Reads share a batch only if their timeouts differ by less than this number of seconds.
+_TIMEOUT_STEP: Final = 0.01
+#: Maximum seconds for which a batch collects reads while the previous batch waits for its read
+#: index. Larger batches save rounds, and a round costs each member as much as dozens of reads.
+_COLLECT_SECONDS: Final = 0.01
+#: Seconds for which reads wait for a state machine that lacks disk space. A leader transfers its
+#: leadership in less time if another voter has space, and the reads then succeed there.
+_SPACE_SECONDS: Final = 5.0
+_SLOW_QUERY: Final = (
+    "it is slow, or has waited for other queries. Let it read less data, or use a longer timeout"
+)
+
+
+@dataclass(slots=True, eq=False)
+class _Batch:
+    """Reads that began at about the same time, and with about the same timeout."""
+
+    #: A time of the event loop. It is the deadline of the first read, and applies to all.
+    deadline: float
+    #: The timeout of the first read in seconds.
+    timeout: float
+    #: Runs `ReadBatcher._process`.
+    task: asyncio.Task[None] = field(init=False)
+    #: The read index, when it is known.
+    index: int = 0
+    #: The futures of the reads that are not released yet. This is an ordered set: the values are
+    #: True, so that `pop` shows whether a future was present.
+    futures: dict[asyncio.Future[Any], bool] = field(default_factory=dict)
+    #: The futures of the reads that need only the read index.
+    index_reads: list[asyncio.Future[int]] = field(default_factory=list)
+    #: The queries that `AnswerQueries` has not yet removed.
+    queries: list[Query] = field(default_factory=list)
+
+
+class ReadBatcher:
+    """Forms batches of reads, and answers each batch after one request for a read index."""
+
+    def __init__(
+        self,
+        context: NodeContext,
+        runner: StateMachineRunner,
+        positions: PositionCheck,
+        answer: AnswerQueries,
+        read_index: Callable[[float], Awaitable[int]] | None,
+        calls: Calls | None = None,
+    ) -> None:
+        """Create a batcher.
+
+        Args:
+            answer: starts the queries, and resolves their futures.
+            read_index: requests a read index within a timeout in seconds. None for stale reads.
+            calls: records the durations and errors of `read`. None if the caller records them.
+        """
+        self._state = context.state
+        self._background = context.background
+        self._limit = context.config.max_pending_requests
+        self._calls = calls or Calls()
+        self._read_index = read_index
+        self._runner = runner
+        self._positions = positions
+        self._answer = answer
+        #: The batches that still accept reads, by `timeout // _TIMEOUT_STEP`.
+        self._open: dict[float, _Batch] = {}
+        #: The batches with a read that is not released. A dict keeps the order for simulations.
+        self._batches: dict[_Batch, None] = {}
+        #: Done when the latest request for a read index has ended.
+        self._round: asyncio.Future[None] | None = None
+        #: The number of reads that are not released, in all batches.
+        self._waiting = 0
+        #: The last tick at which the state machine did not wait for disk space.
+        self._had_space_at = 0.0
+
+    async def read_index(self, timeout: float) -> int:
+        """See `Raft.read_index`. It also waits for the repair of a wrong or damaged state."""
+        runner = self._runner
+        end = asyncio.get_running_loop().time() + timeout
+        index: int = await self.read(None, timeout)
+        if not runner.condition.may_read:
+            with naming_timeout(timeout):
+                await self._state.wait_until(
+                    lambda: runner.condition.may_read,
+                    timeout=max(end - asyncio.get_running_loop().time(), 0),
+                    what="the repair of this node's state",
+                )
+                # The repair has loaded another state.
+                await self._positions.verify(end)
+        return index
+
+    def fail_waiting(self, make_error: Callable[[], RaftifyError]) -> None:
+        """Fail the queries that wait for their read index or for the state machine.
+
+        The query that the state machine is running stays. The runner knows only its data, so the
+        queries with equal data stay, too.
+        The queries that a `Service` has started also stay: they do not wait for the state machine.
+        """
+        running = self._runner.running
+        kept = None if running is None else running.query
+        for batch in self._batches:
+            for future, query in batch.queries:
+                if query != kept and not future.done():
+                    future.set_exception(make_error())
+
+    def on_tick(self) -> None:
+        """Release the reads that have ended while a slow read keeps their batch alive.
+
+        The data of their queries is dropped, too. The transport no longer counts the bytes of an
+        ended query, so nothing else would limit this memory.
+        """
+        for batch in list(self._batches):
+            batch.queries[:] = [(f, b"" if f.done() else query) for f, query in batch.queries]
+            self._release_ended(batch)
+        self.refuse_without_space()
+
+    def refuse_without_space(self) -> None:
+        """Fail the reads that wait for `apply` if it has long lacked space. Call it each tick."""
+        now = asyncio.get_running_loop().time()
+        cause = self._runner.condition.lack_of_space
+        if not cause:
+            self._had_space_at = now
+        if now - self._had_space_at < _SPACE_SECONDS:
+            return
+        text = (
+            f"{self._state.label} has no space to apply a committed entry, so it can answer only "
+            f"stale reads: {cause}"
+        )
+        for batch in self._batches:
+            if batch.index > self._state.applied:
+                for future in filterfalse(asyncio.Future.done, batch.futures):
+                    future.set_exception(QuotaExceeded(text))
+
+    def start(self, query: bytes, timeout: float) -> asyncio.Future[bytes]:
+        """Like `read`, but without a task. The read is released with its batch, or at a tick."""
+        future: asyncio.Future[bytes] = self._state.check_loop().create_future()
+        if self._waiting >= self._limit:
+            future.set_exception(self._overloaded())
+            return future
+        batch = self._open.get(timeout // _TIMEOUT_STEP) or self._open_batch(timeout)
+        batch.queries.append((future, query))
+        batch.futures[future] = True
+        self._waiting += 1
+        return future
+
+    def _overloaded(self) -> Overloaded:
+        return Overloaded(f"{self._limit} reads are pending already; retry more slowly")
+
+    async def read(self, query: bytes | None, timeout: float) -> Any:
+        """Return the result of `Raft.query` or, without a query, of `Raft.read_index`."""
+        loop = self._state.check_loop()
+        calls = self._calls
+        if self._waiting >= self._limit:
+            with calls.measure():
+                raise self._overloaded()
+        start = calls.sample(loop.time()) if calls.is_on else None  # `Calls.measure` is slower
+        batch = self._open.get(timeout // _TIMEOUT_STEP) or self._open_batch(timeout)
+        future = loop.create_future()
+        if query is None:
+            batch.index_reads.append(future)
+        else:
+            batch.queries.append((future, query))
+        batch.futures[future] = True
+        self._waiting += 1
+        try:
+            return await future
+        except BaseException as error:
+            calls.count(error)
+            raise
+        finally:
+            if start is not None:
+                calls.observe(loop.time() - start)
+            if batch.futures.pop(future, False):
+                self._release(batch, 1)
+
+    def _release(self, batch: _Batch, count: int) -> None:
+        """Count that reads have left `batch.futures`. End the batch after its last read."""
+        self._waiting -= count
+        if not batch.futures:
+            self._close(batch)
+            del self._batches[batch]
+            batch.task.cancel()
+
+    def _release_ended(self, batch: _Batch) -> None:
+        """Release the reads of `batch` whose futures are done."""
+        pending = {future: True for future in batch.futures if not future.done()}
+        if count := len(batch.futures) - len(pending):
+            batch.futures = pending
+            self._release(batch, count)
+
+    def _open_batch(self, timeout: float) -> _Batch:
+        """Create a batch. It accepts reads at least until the next iteration of the event loop."""
+        loop = asyncio.get_running_loop()
+        batch = self._open[timeout // _TIMEOUT_STEP] = _Batch(loop.time() + timeout, timeout)
+        self._batches[batch] = None
+        batch.task = loop.create_task(self._process(batch, timeout))
+        batch.task.add_done_callback(partial(self._on_done, batch))
+        self._background.add(batch.task)
+        return batch
+
+    def _close(self, batch: _Batch) -> None:
+        """Let `batch` accept no further reads. A newer batch may have its key already."""
+        if self._open.get(batch.timeout // _TIMEOUT_STEP) is batch:
+            del self._open[batch.timeout // _TIMEOUT_STEP]
+
+    def _on_done(self, batch: _Batch, task: asyncio.Task[None]) -> None:
+        """Pass the error of the batch's task to the reads without a result, and release all."""
+        self._close(batch)
+        if error := self._state.stopped_error() if task.cancelled() else task.exception():
+            if type(error) is TimeoutError:
+                cause = self._state.explain_delay(_SLOW_QUERY)
+                error = timed_out("no response to the query", batch.timeout, f": {cause}")
+            for future in batch.futures:
+                if not future.done():
+                    # A shared exception would collect the tracebacks of all callers.
+                    own = copy.copy(error).with_traceback(error.__traceback__)
+                    own.__cause__ = error.__cause__
+                    future.set_exception(own)
+        self._release_ended(batch)
+
+    async def _process(self, batch: _Batch, timeout: float) -> None:
+        """Close `batch`, wait until its read index is applied, and answer its reads."""
+        loop = asyncio.get_running_loop()
+        if not batch.futures:
+            # `asyncio.eager_task_factory` starts this task before the first read is in the batch.
+            await asyncio.sleep(0)
+        if self._round is not None and not self._round.done():
+            await asyncio.wait([self._round], timeout=min(_COLLECT_SECONDS, timeout / 10))
+        self._close(batch)
+        if self._read_index is not None:
+            with naming_timeout(timeout):
+                self._round = own_round = loop.create_future()
+                try:
+                    batch.index = await self._read_index(max(batch.deadline - loop.time(), 0))
+                finally:
+                    own_round.set_result(None)
+                remaining = max(batch.deadline - loop.time(), 0)
+                await self._state.wait_for_applied(batch.index, timeout=remaining)
+                await self._positions.verify(batch.deadline)
+        elif not self.has_data():
+            await self._wait_for_data(batch)
+        for future in batch.index_reads:
+            if not future.done():
+                future.set_result(batch.index)
+        if batch.queries:
+            limit: asyncio.Timeout | DebuggableTimeout
+            if self._runner.attributes.lacks_isolation:
+                limit = DebuggableTimeout(batch.deadline, timeout)
+            else:
+                limit = asyncio.timeout_at(batch.deadline)
+            async with limit:
+                await self._answer_queries(batch)
+
+    def has_data(self) -> bool:
+        """Return True if the state is sufficient for stale reads.
+
+        After a restart on a full disk, the node cannot apply the rest of its log. It then answers
+        from the state that it has.
+        """
+        state = self._state
+        is_full = bool(self._runner.condition.lack_of_space)
+        return state.has_data or (is_full and state.applied > BOOTSTRAP_INDEX)
+
+    async def _wait_for_data(self, batch: _Batch) -> None:
+        """Wait for `has_data` until the deadline of `batch`, and then raise NoLeader."""
+        state = self._state
+        await state.check_started()
+        remaining = max(batch.deadline - asyncio.get_running_loop().time(), 0)
+        try:
+            await state.wait_until(self.has_data, timeout=remaining, what="the first data")
+        except DeadlineExceeded:
+            cause = state.find_delay() or "needs a leader first. Start a majority of the members"
+            raise NoLeader(
+                f"{state.label} has no data yet, so it cannot answer a stale read: it {cause}"
+            ) from None
+
+    async def _answer_queries(self, batch: _Batch) -> None:
+        """Start all queries of `batch`, and wait until their futures are done."""
+        while batch.queries:
+            await self._answer(batch.queries)
+            if batch.queries:
+                self._release_ended(batch)
+        # The queries usually end in their order, and many together. Their futures hold the results,
+        # which can be large, so the batch releases each such group.
+        while first := next(filterfalse(asyncio.Future.done, batch.futures), None):
+            self._release_ended(batch)
+            await asyncio.wait([first])

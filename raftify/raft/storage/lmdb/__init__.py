@@ -1,1 +1,0 @@
-"""LMDB, the default database of the log."""

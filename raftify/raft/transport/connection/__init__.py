@@ -1,1 +1,0 @@
-"""Channels and status codes of gRPC; TLS and certificates."""

@@ -1,1 +1,0 @@
-"""The unary RPCs, the handshake and the authorization. The simulation uses them, too."""

@@ -1,0 +1,496 @@
+"""The classes that a user implements: the replicated state machine, and its log entries.
+
+Each member has one state machine, and passes the committed proposals to its `apply`, in the same
+order. So `apply` must be deterministic. A state machine must also save and restore its state, so
+that the log can be compacted. It can optionally answer reads (`query`), and provide a checksum for
+the comparison of members (`digest`). `node/apply/` calls these methods.
+
+Each of the three base classes for a state machine extends the previous one:
+
+- `AbstractStateMachine` converts its whole state to and from one `bytes` object.
+- `StreamingStateMachine` writes its snapshots to a file in parts, and can do that while entries
+  are being applied. It suits a large state.
+- `PersistentStateMachine` also keeps the state itself in files, and continues with them after a
+  clean stop.
+
+`encode` and `decode` of a state machine are for tools. Their defaults use `snapshot` and `restore`,
+and raise ConfigError where that cannot work. `AbstractLogEntry` is optional, because a proposal can
+also be plain bytes.
+"""
+
+from __future__ import annotations
+
+import inspect
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from io import BytesIO
+from types import MappingProxyType
+from typing import TYPE_CHECKING, Any, BinaryIO, Final, Protocol, Self, cast
+
+from raftify.errors import ConfigError
+from raftify.errors.arguments import signature_of
+from raftify.wire.problem import Problem
+
+if TYPE_CHECKING:
+    # typing_extensions is part of every type checker and not needed at run time.
+    from typing_extensions import TypeVar
+
+    #: The state machine class in `Raft[MyMachine]`. `Raft` alone accepts any state machine.
+    Machine_co = TypeVar(
+        "Machine_co", bound="AbstractStateMachine", default="AbstractStateMachine", covariant=True
+    )
+else:
+    from typing import TypeVar
+
+    Machine_co = TypeVar("Machine_co", bound="AbstractStateMachine", covariant=True)
+
+#: The user's state machine class as a parameter of a function.
+Machine = TypeVar("Machine", bound="AbstractStateMachine")
+
+#: Limit for the default `encode` of a `StreamingStateMachine`, whose state may not fit in memory.
+_MAX_ENCODED_BYTES: Final = 64 << 20
+
+
+class BinaryWriter(Protocol):
+    """A binary file or another object with a `write` method for bytes."""
+
+    def write(self, data: bytes, /) -> int:
+        """Write all of `data`, and return its length in bytes."""
+
+
+class AbstractLogEntry:
+    """Base class for typed log entries. `Raft.propose` accepts them and replicates their bytes.
+
+        @dataclass
+        class Set(AbstractLogEntry):
+            key: str
+            value: str
+
+    A dataclass needs neither method. It becomes JSON, such as `{"Set":{"key":"a","value":"b"}}`.
+    `decode` checks the type hints, and `decode` of a base class finds the subclass by its name. A
+    later release can add a subclass, or a field with the default None. Use either only when all
+    members have it. Do not rename or remove one, because a restart decodes old entries again.
+    Each `decode` runs `__post_init__`, so take a time or a random value from `default_factory`.
+    """
+
+    def encode(self) -> bytes:
+        """Return the bytes to propose.
+
+        Raises:
+            ConfigError: the default cannot work, because this is no dataclass, or `decode` would
+                return another value.
+        """
+        from raftify.wire.entry_json import encode_entry  # noqa: PLC0415 - loads msgspec
+
+        return encode_entry(self)
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """Return the entry that `encode` converted to `data`.
+
+        Raises:
+            ValueError: `data` is no such entry. An override can raise any exception for that.
+        """
+        from raftify.wire.entry_json import decode_entry  # noqa: PLC0415 - loads msgspec
+
+        return decode_entry(cls, data)
+
+
+class AbstractStateMachine(ABC):
+    """The replicated state of an application. Each node has one instance.
+
+    All nodes apply the same entries in the same order. `apply` must be deterministic, or the nodes
+    diverge: it must not depend on the clock, random numbers, `hash()` of strings, the order of a
+    set, files or the network. Compute such values before you propose, and store them in the entry.
+
+    A node that creates a cluster takes a snapshot before the first entry, and each later start
+    restores a snapshot. Nodes create a cluster together only if their states are equal. A node that
+    joins loses its own state. For data on a disk, `applied_index` saves the restore.
+
+    A client can propose any bytes, so set `entry_type`. `apply` raises RejectEntry for an entry
+    that the state does not allow. It does that before any change, because the node cannot undo
+    changes. Only this request fails. After any other exception in `apply` or `restore`, the node
+    stops with StateMachineError, because it would diverge if it skipped the entry.
+
+    `apply`, `query`, `snapshot` and `restore` are never called at the same time. Each of them can
+    be a plain `def` or an `async def`. A plain `def` runs on a thread of the state machine, so a
+    slow call does not delay heartbeats. An `async def` runs on the event loop and must not block,
+    because that loop sends the heartbeats. An `async def` costs less per entry, because it needs no
+    thread switch.
+
+    Attributes:
+        entry_type: set it to the class of your entries, before the node is created. The leader
+            calls its `decode` for each proposal, on the event loop. If that raises, the caller gets
+            UnsupportedCommand, and nothing is appended. `apply` still receives the bytes. It must
+            not catch an error of `decode`, because a member with an older release would then skip
+            an entry that the others apply.
+        entry_index: the log index of the entry that `apply` receives, or of the state that
+            `restore` receives. The node sets it before each of these calls, and before `digest`.
+        entry_term: the term of the entry that `apply` receives. It is equal on all members. After a
+            recovery or a restore, it exceeds all terms of the lost clusters.
+        problems: a list of problems for `raftify-cli status` and the log, such as
+            `[Problem.of_program("cache", "the cache is full")]`. Problems with the same name and
+            `is_warning` are shown as one, with all their texts. To change them, assign another
+            list, because the node reads it on another thread. A snapshot does not contain them, so
+            also set them in `restore`. An invalid value becomes a problem itself.
+    """
+
+    entry_type: type[AbstractLogEntry] | None = None
+    entry_index: int = 0
+    entry_term: int = 0
+    problems: Sequence[Problem] = ()
+
+    @abstractmethod
+    def apply(self, data: bytes) -> bytes | Awaitable[bytes]:
+        """Apply one committed entry. The return value on the leader is the result of `propose`."""
+
+    @abstractmethod
+    def snapshot(self) -> bytes | Awaitable[bytes]:
+        """Return the complete state as bytes. The node writes them to a snapshot file.
+
+        No entry is applied meanwhile. If this pause is long, the members take their snapshots one
+        after another, and a leader first transfers its leadership, so the cluster continues.
+        `StreamingStateMachine` avoids the pause.
+        """
+
+    @abstractmethod
+    def restore(self, data: bytes) -> Awaitable[None] | None:
+        """Replace the complete state by `data`, which `snapshot` returned on some node."""
+
+    def query(self, data: bytes) -> bytes | Awaitable[bytes]:
+        """Return the response to a read request, without changing the state; see `Raft.query`.
+
+        This method is optional. It runs on one node only, so a change would make that node diverge.
+        If it raises, the caller gets QueryFailed and the node continues.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no query method")
+
+    def applied_index(self) -> int | None:
+        """Return the index of the last entry in the state that this object loaded from a disk.
+
+        This method is optional, for a state machine that keeps its data in a database or in files.
+        The node calls it once, on a thread, when it starts. It then applies only later entries.
+        `apply` must store `entry_index` in the same transaction as the effect of the entry, and
+        `restore` must store it together with the new state, so that a crash cannot separate the
+        two. Return 0 if there is no data yet.
+
+        If it returns None, the node restores its latest snapshot.
+        """
+        return None
+
+    def digest(self) -> bytes | Awaitable[bytes]:
+        """Return a checksum of the complete state. It must be equal for equal states.
+
+        This method is optional. The members compare their checksums once a minute, and detect
+        replicas that have diverged because `apply` was changed or is not deterministic. A node that
+        applies its log again compares the result with the last agreed checksum. No entry is applied
+        during the call, so it should take a few milliseconds at most: for a large state, update the
+        checksum in `apply`. Raise NotImplementedError to omit this member from one comparison, for
+        example while a release changes this method.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no digest method")
+
+    def encode(self) -> bytes:
+        """Return the complete state as bytes, for tools that show or copy it.
+
+        This method is optional. The default returns the result of `snapshot`.
+
+        Raises:
+            ConfigError: `snapshot` is a coroutine that waits, which a plain method cannot do. Or a
+                `StreamingStateMachine` writes more than 64 MiB, which could use up the memory.
+        """
+        if isinstance(self, StreamingStateMachine):
+            return _write_to(_LimitedBuffer(type(self)), self)
+        return cast("bytes", _call_now(self.snapshot, self, "encode", "snapshot"))
+
+    @classmethod
+    def decode(cls, data: bytes) -> Self:
+        """Return a state machine with the state that `encode` converted to `data`.
+
+        This method is optional. The default calls `restore` on a new instance. Override it if
+        `restore` changes files, because tools call `decode` while the node is using those files.
+
+        Raises:
+            ConfigError: the default cannot work. `__init__` needs arguments, the state is on a
+                disk, `restore` is a coroutine that waits, or it cannot read the result of `encode`.
+        """
+        if cls.applied_index is not AbstractStateMachine.applied_index:
+            raise _must_write(cls, "decode", "would overwrite the state on the disk")
+        try:
+            signature_of(cls).bind()
+        except TypeError as error:
+            raise _must_write(cls, "decode", "has no arguments for `__init__`") from error
+        machine = cls()
+        try:
+            _call_now(lambda: machine.restore(data), machine, "decode", "restore")
+        except Exception as error:
+            if has_default_encode(machine) or isinstance(error, ConfigError):
+                raise
+            problem = f"cannot `restore` the result of `encode` ({error!r:.200})"
+            raise _must_write(cls, "decode", problem) from error
+        return machine
+
+
+class StreamingStateMachine(AbstractStateMachine):
+    """A state machine whose state is too large for one `bytes` object, or for a pause.
+
+    It writes its snapshots to a file and reads them from a file. Both methods run on a thread of
+    the state machine and may block.
+    """
+
+    @abstractmethod
+    def write_snapshot(self, file: BinaryWriter) -> Callable[[], object] | None:
+        """Write the complete state to `file`, with any number of `write` calls.
+
+        No entry is applied during the call. To avoid a long pause, fix the current state in a short
+        time, and return a function that writes it:
+
+            def write_snapshot(self, file):
+                values = dict(self.values)  # copies the references only
+
+                def write():
+                    for item in values.items():
+                        file.write(json.dumps(item).encode() + b"\\n")
+
+                return write
+
+        The function runs on another thread while `apply` continues, so it must not use data that
+        `apply` modifies. Encode the state in small parts: one call of `json.dumps` for a large
+        object stops all threads of the process.
+        """
+
+    @abstractmethod
+    def read_snapshot(self, file: BinaryIO) -> None:
+        """Replace the complete state by the content of `file`, written by `write_snapshot`."""
+
+    def snapshot(self) -> bytes:
+        return _write_to(BytesIO(), self)
+
+    def restore(self, data: bytes) -> None:
+        self.read_snapshot(BytesIO(data))
+
+
+class ServiceAttributes:
+    """A further base class for a state machine that works with a `Service`.
+
+    Provisional: a minor release can change this class.
+
+    The node sets the attributes `entry_*`, and the program sets the others.
+
+    Attributes:
+        entry_recoveries: how often the data was recovered or restored into a new cluster, up to
+            the entry that `apply` receives.
+        entry_is_from_leader: True if the leader's own program proposed the entry that `apply`
+            receives, with `Leadership.append`. Clients cannot do this.
+        proposal_refusal: if it is not empty, the leader appends only the entries of
+            `Leadership.append`. Each proposal raises RejectEntry with this text. Set it before the
+            node is created.
+        program_version: up to 256 bytes that identify the release of the program. Set it before the
+            node is created. The leader sees it in `Leadership.versions`, and prefers a successor
+            with its own version.
+        program_names: the name of the program, such as "class Bank", and then those of the programs
+            that it extends. Set them before the node is created. A client can check them with
+            `RaftServiceClient.require_program`.
+        lacks_isolation: True if the node's process runs code of an application that could run in
+            child processes, as a `State` class does in a `Node`. `raftify-cli status`
+            shows it, and `can_crash` of `RaftServiceClient.query` depends on it.
+        name_in_errors: replaces the name of this class in error messages, for example if it wraps
+            another class.
+        reported_counts: up to 1,024 integers for `NodeReport.counts`, by name. They must not be
+            negative. To change them, assign another mapping, because the node reads it on another
+            thread.
+    """
+
+    entry_recoveries: int = 0
+    entry_is_from_leader: bool = False
+    proposal_refusal: str = ""
+    program_version: bytes = b""
+    program_names: tuple[str, ...] = ()
+    lacks_isolation: bool = False
+    name_in_errors: str = ""
+    reported_counts: Mapping[str, int] = MappingProxyType({})
+
+
+def service_attributes(machine: AbstractStateMachine) -> ServiceAttributes:
+    """Return `machine` if it has that base class, and otherwise an object with the defaults."""
+    return machine if isinstance(machine, ServiceAttributes) else ServiceAttributes()
+
+
+class PersistentStateMachine(StreamingStateMachine, ServiceAttributes):
+    """A state machine that keeps a large state in its own files, and writes them without syncs.
+
+    Provisional: a minor release can change this class.
+
+    The node uses the files again only after a clean stop, and then it replays no entry. After a
+    crash, or if they belong to another log, it builds the state from its snapshot and its log. A
+    state machine whose files survive a crash can implement `applied_index` instead.
+
+    - A snapshot is due only when the log since the last one is larger than `size_bytes`. The
+      storage quota keeps space for two snapshots and a second copy of the state.
+    - If `apply`, `read_snapshot` or `reset` raises StorageFull, it must have changed nothing. The
+      node repeats the call until there is space, and skips no entry.
+    - If a method finds damaged data, it sets `damage` and raises StorageCorrupted. The node then
+      builds the state again, and takes no snapshot meanwhile.
+    - The node cannot check the files, because it does not know them. So `close` stores a checksum
+      of the files and of the checkpoint, and `resume` verifies it. Otherwise a flipped bit can
+      reach the other members in a snapshot.
+
+    All methods are plain functions, and run on the state machine's thread.
+    """
+
+    #: The current size of the state on the disk, in bytes. The state machine keeps it up to date.
+    size_bytes: int = 0
+    #: Why the state is wrong, or "". Any thread can set it. The node also sets it if the digest
+    #: differs from that of the majority. The node clears it when it has built the state again.
+    #: If a background thread can find damage in the new files before that, use a property that
+    #: still returns this damage afterwards. The node then builds the state once more.
+    damage: str = ""
+    #: The message of the StorageFull after which the node waits for space, or "". The node sets it.
+    lack_of_space: str = ""
+    #: True from a comparison that has found a difference until the repair. The node sets it. Code
+    #: that reads the state outside of a query must then wait with `Raft.read_index`.
+    is_wrong: bool = False
+    #: For a program that computes its entries on the leader: a few bytes that identify the last
+    #: entry that has changed the state. They must sort in the order of these entries. A new leader
+    #: then gives no read index, and so does not call `on_leader_change`, until it has compared its
+    #: position with those of the other voters. A follower that has loaded its state compares with
+    #: the leader before its first linearizable read. b"" turns these checks off.
+    position: bytes = b""
+    #: `apply` sets it to `entry_index` before it rejects an entry that the leader cannot have
+    #: computed on this state. The node then holds its reads, and the members compare `position`.
+    disputed_index: int = 0
+
+    @property
+    def is_usable(self) -> bool:
+        """False while the state is damaged or waits for space."""
+        return not (self.damage or self.lack_of_space)
+
+    @property
+    def can_lead(self) -> bool:
+        """False while this member could not serve as the leader. By default, `is_usable`.
+
+        A leader then transfers its role to a voter that can lead. The node reads this property on
+        its event loop at each tick.
+        """
+        return self.is_usable
+
+    @abstractmethod
+    def read_checkpoint(self) -> bytes | None:
+        """Return the bytes that `close` has stored, or None. Do not open the state's files.
+
+        This is the first call at a start. `resume` follows if the checkpoint matches the cluster,
+        the node and its log. Otherwise `reset` follows.
+        """
+
+    @abstractmethod
+    def resume(self) -> None:
+        """Verify the files, delete the checkpoint, sync the deletion, and then open the files.
+
+        Raises:
+            StorageCorrupted: the files are not as `close` has left them. `reset` follows.
+        """
+
+    @abstractmethod
+    def reset(self) -> None:
+        """Delete the checkpoint and the files without opening them, and create an empty state."""
+
+    @abstractmethod
+    def close(self, checkpoint: bytes | None) -> None:
+        """Close the files. If there is a `checkpoint`, sync them, and after that store it."""
+
+    def check_files(self) -> None:
+        """Set `damage` if another program has deleted or replaced the files.
+
+        This method is optional. A node with a log directory calls it every few seconds.
+        """
+
+    @property
+    def needs_clean_up(self) -> bool:
+        """True while `clean_up` has work. The node reads it on its event loop at each tick."""
+        return False
+
+    def clean_up(self) -> None:
+        """Do a short step of the work that `apply` has postponed, such as freeing deleted data.
+
+        This method is optional. The node calls it between the other calls while `needs_clean_up`
+        is True, also while `apply` waits for space. It must not change the state that queries,
+        snapshots and digests see, because each member calls it at other times.
+
+        Raises:
+            StorageError: the step has failed. The node tries again at its next tick.
+        """
+
+    def start_digest(self) -> Callable[[], bytes]:
+        """Fix the current state in a short time, and return a function that computes its digest.
+
+        This method is optional, and replaces `digest`. The function runs on another thread while
+        `apply` continues. The longer the function takes, the more rarely the members compare their
+        digests. A member that differs from the majority installs the leader's snapshot.
+        """
+        raise NotImplementedError(f"{type(self).__name__} has no start_digest method")
+
+
+def _write_to(buffer: BytesIO, machine: StreamingStateMachine) -> bytes:
+    """Run both steps of `write_snapshot` with `buffer` as the file, and return its content."""
+    finish = machine.write_snapshot(buffer)
+    if finish is not None:
+        finish()
+    return buffer.getvalue()
+
+
+class _LimitedBuffer(BytesIO):
+    """A buffer that raises ConfigError before it exceeds `_MAX_ENCODED_BYTES`."""
+
+    def __init__(self, kind: type) -> None:
+        super().__init__()
+        self._kind = kind
+
+    def write(self, data: Any, /) -> int:
+        if self.tell() + len(data) > _MAX_ENCODED_BYTES:
+            limit = f"keeps the state in memory, so it stops at {_MAX_ENCODED_BYTES >> 20} MiB"
+            raise _must_write(self._kind, "encode", limit)
+        return super().write(data)
+
+
+def has_default_encode(machine: AbstractStateMachine) -> bool:
+    """Return True if the result of `machine.encode` is a snapshot, because it is not overridden."""
+    return type(machine).encode is AbstractStateMachine.encode
+
+
+def _call_now(
+    call: Callable[[], object], machine: AbstractStateMachine, method: str, called: str
+) -> object:
+    """Return the result of `call`. If that is a coroutine, run it without an event loop.
+
+    The defaults of `encode` and `decode` are plain functions, but use `snapshot` and `restore`,
+    which can be coroutines. Most such coroutines never wait, so one step completes them.
+
+    Args:
+        method: the name of the default that makes the call, for error messages.
+        called: the name of the user's method that `call` runs, for error messages.
+
+    Raises:
+        ConfigError: the coroutine waits, or the two methods call each other.
+    """
+    cannot_wait = f"cannot wait for the coroutine `{called}`"
+    try:
+        result = call()
+        if not inspect.iscoroutine(result):
+            return result
+        try:
+            result.send(None)
+        except StopIteration as end:
+            return end.value
+    except RecursionError as error:
+        raise _must_write(type(machine), method, f"and `{called}` call each other") from error
+    except RuntimeError as error:
+        # asyncio has no separate exception class for a call without a running event loop.
+        if "event loop" not in str(error):
+            raise
+        raise _must_write(type(machine), method, cannot_wait) from error
+    result.close()
+    raise _must_write(type(machine), method, cannot_wait)
+
+
+def _must_write(kind: type, method: str, problem: str) -> ConfigError:
+    return ConfigError(f"write the method {kind.__name__}.{method}: its default {problem}")

@@ -1,0 +1,30 @@
+"""Durable storage of a node: the interface `StableStorage`, `LmdbStorage` and `MemStorage`.
+
+interface.py        the contract with the node
+log_state.py        checks each change against the rules of Raft
+memory.py           `MemStorage`, the shortest implementation
+backend.py          the interfaces of a database and of its files
+records/            the log as checksummed records in such a database
+lmdb/               `LmdbStorage`, the default
+rocksdb/            `RocksDbStorage`, which needs an extra package
+snapshot_files.py   writes, checks, reads and deletes snapshots
+restart_files.py    the files that a node leaves for its next start
+recoverable.py      checks the data of a stopped node before a recovery
+history/            for tools: `LogReader`, the archive of compacted entries, and backup files
+"""
+
+from raftify.storage.history.log_archive import ArchiveReader
+from raftify.storage.history.log_reader import LogReader
+from raftify.storage.interface import StableStorage, StoreIdentity, WriteBatch
+from raftify.storage.lmdb.storage import LmdbStorage
+from raftify.storage.memory import MemStorage
+
+__all__ = [
+    "ArchiveReader",
+    "LmdbStorage",
+    "LogReader",
+    "MemStorage",
+    "StableStorage",
+    "StoreIdentity",
+    "WriteBatch",
+]

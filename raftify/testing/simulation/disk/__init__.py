@@ -1,1 +1,0 @@
-"""The simulated disk, on which the real storage code runs."""

@@ -1,1 +1,0 @@
-"""The simulated network, and the transport that uses it."""

@@ -1,0 +1,399 @@
+"""GrpcTransport: the default transport. It owns the gRPC servers and the connections of a node.
+
+Raft sends messages without waiting, and one slow peer or one large snapshot must not delay the
+heartbeats to other peers. So each peer has a `PeerStream` with a separate queue and connection, and
+`SnapshotSender` sends snapshots on further connections. `connect` opens a connection for calls,
+such as forwarded proposals.
+
+For incoming calls there is one server on the client port, and optionally a second one on the peer
+port. Each has a separate limit for connections. So with a peer port, clients that fill the client
+port cannot lock out the members. `incoming/server.py` has the handlers. Both servers share one
+`CallLimits`, which limits the calls and the bytes of clients.
+
+`start` checks the TLS settings, and begins the daily check for expiring certificates. Before a
+server binds its port, `resolve_own_address` tests the address, because gRPC does not report why
+binding fails. If the host name is unknown, or has no address of this machine, the start waits and
+logs warnings: a name server can learn the name of a new machine after its program has started.
+
+For example, `update_peers` reports a new address for node 3. A new stream takes all further
+messages. If the old stream is connected, it gets `Config.request_timeout` to send its queue in the
+background. If this node accepts a stream of messages from node 3, the stream to node 3 shortens its
+pause before the next attempt to connect.
+
+Invariants:
+
+- A transport is started once. There is at most one current stream for each peer.
+- `send` never waits. It drops a message to a node that `update_peers` has not named. For a
+  snapshot, the node then gets a report of failure.
+- A port outside loopback needs a secret, TLS that requires client certificates, or `insecure=True`.
+- `stop` first closes the outgoing connections, and then the servers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import logging
+import random
+import re
+import socket
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Final
+
+import grpc
+
+from raftify.concurrency.tasks import Deadline, settle
+from raftify.config import Config
+from raftify.config.protection import check_protected
+from raftify.core.types import INVALID_ID, Message, MessageType
+from raftify.errors import AddressInUse, ConfigError, NodeStopped, PeerUnreachable, TransportError
+from raftify.errors.text import line_logger
+from raftify.grpc_fixes.private_names import warn_of_missing_names
+from raftify.grpc_fixes.server_tasks import is_server_task, leak_server
+from raftify.peers import Address, Peer
+from raftify.transport.connection.channel import PEER_PORT_CONNECTIONS, create_server, register
+from raftify.transport.connection.tls import CertificateExpiryMonitor, server_credentials
+from raftify.transport.connection.trust import revocations_of
+from raftify.transport.incoming.admission import DecodeErrorInterceptor
+from raftify.transport.incoming.limits import CallLimits
+from raftify.transport.incoming.server import RaftServicer
+from raftify.transport.incoming.services import GrpcRouter
+from raftify.transport.interface import PeerApi, RemoteNode, Transport
+from raftify.transport.outgoing.peer_stream import PeerStream
+from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.transport.outgoing.snapshot_sender import SnapshotSender
+
+#: Seconds in which the server sends the remaining bytes of finished calls.
+_SERVER_GRACE: Final = 0.5
+_LAST_PORT: Final = 65_535
+#: A host name, as opposed to an IP address.
+_HOST_NAME: Final = re.compile(r"(?!\d+(\.\d+)+\Z)[\w.-]+")
+#: Seconds between two attempts to resolve the listen address, and between two warnings about it.
+_RESOLVE_INTERVAL: Final = 1.0
+_WARNING_INTERVAL: Final = 10.0
+
+
+class GrpcTransport(Transport):
+    """Sends messages on one stream for each peer, and each snapshot on a separate channel.
+
+    It belongs to the event loop in which `start` is called, and creates no gRPC objects before.
+
+    Args:
+        listen_address: `host:port` to listen on. Port 0 selects a free port; see `port`. It can
+            differ from the address to which the other nodes connect.
+        peer_listen_address: `host:port` of a second port, which serves only members.
+    """
+
+    def __init__(
+        self,
+        listen_address: str,
+        config: Config,
+        logger: logging.Logger,
+        *,
+        peer_listen_address: str = "",
+    ) -> None:
+        self._config = config
+        self._logger = line_logger(logger)
+        self._source = random.Random()
+        self._addresses = tuple(filter(None, (listen_address, peer_listen_address)))
+        self._listeners = [_Listener(listen_address, config, logger)]
+        if peer_listen_address:
+            limited = replace(config, max_connections=PEER_PORT_CONNECTIONS)
+            self._listeners.append(
+                _Listener(peer_listen_address, limited, logger, is_peer_port=True)
+            )
+        self._limits = CallLimits(config)
+        self._service: PeerApi | None = None
+        self._streams: dict[int, PeerStream] = {}
+        self._snapshots: SnapshotSender | None = None
+        #: The open connections from `connect`, which `stop` closes.
+        self._remotes: set[GrpcRemoteNode] = set()
+        #: The tasks that close the streams to removed peers and to old addresses.
+        self._retiring: set[asyncio.Task[None]] = set()
+        self._stopped = False
+        self._expiry = (
+            CertificateExpiryMonitor(config.tls, logger) if config.tls is not None else None
+        )
+
+    @property
+    def port(self) -> int:
+        """The port of `listen_address`; 0 before `start`."""
+        return self._listeners[0].port
+
+    @property
+    def listen_addresses(self) -> Sequence[str]:
+        return self._addresses
+
+    @property
+    def services(self) -> GrpcRouter | None:
+        """The router for further gRPC methods on the client port; None before `start`."""
+        servicer = self._listeners[0].servicer
+        return servicer.services if servicer else None
+
+    async def start(self, service: PeerApi) -> None:
+        if self.port or self._stopped:
+            raise NodeStopped("a transport can be started only once: create a new one")
+        _check_certificate(self._config, self._logger)
+        warn_of_missing_names(self._logger)
+        self._service = service
+        for listener in self._listeners:
+            await listener.start(service, self._limits, self._streams)
+        if self._expiry is not None:
+            self._expiry.start()
+        self._snapshots = SnapshotSender(
+            config=self._config,
+            service=service,
+            source=self._source,
+            logger=self._logger,
+        )
+
+    def update_peers(self, peers: Mapping[int, Peer]) -> None:
+        service, snapshots = self._service, self._snapshots
+        if self._stopped or service is None or snapshots is None:
+            return
+        own_id = service.handshake().from_id
+        wanted = {i: p.address for i, p in peers.items() if i != own_id and p.address}
+        for node_id, stream in list(self._streams.items()):
+            if wanted.get(node_id) != stream.address:
+                del self._streams[node_id]
+                self._retire(stream)
+        for node_id, address in wanted.items():
+            if node_id not in self._streams:
+                self._streams[node_id] = PeerStream(
+                    peer_id=node_id,
+                    address=address,
+                    config=self._config,
+                    service=service,
+                    source=self._source,
+                    logger=self._logger,
+                )
+        snapshots.update_addresses(wanted)
+
+    def send(self, messages: Sequence[Message]) -> None:
+        streams = self._streams
+        for message in messages:
+            if message.msg_type is MessageType.SNAPSHOT:
+                if self._snapshots is not None and not self._stopped:
+                    self._snapshots.enqueue(message)
+                continue
+            stream = streams.get(message.to)
+            if stream is not None:
+                stream.send(message)
+
+    def connect(self, address: str, *, to_id: int = 0, name: str = "") -> RemoteNode:
+        own = self._service.handshake(to_id) if self._service is not None else None
+        remote = GrpcRemoteNode(
+            address,
+            self._config,
+            cluster_id=own.cluster_id if own is not None else "",
+            to_id=to_id,
+            name=own.to_name if own is not None and to_id else name,
+            cluster_uid=own.cluster_uid if own is not None else "",
+            caller=own if own is not None and own.from_id != INVALID_ID else None,
+            forward=False,
+            on_closed=self._remotes.discard,
+        )
+        self._remotes.add(remote)
+        return remote
+
+    async def resolve(self, address: str) -> Sequence[str]:
+        host, _, port = address.rpartition(":")
+        try:
+            found = await asyncio.get_running_loop().getaddrinfo(
+                host.strip("[]"), int(port), type=socket.SOCK_STREAM
+            )
+        except OSError as error:
+            raise PeerUnreachable(f"cannot resolve {host}: {error.strerror}") from error
+        hosts = {where[0]: family for family, _, _, _, where in found}
+        return [
+            f"[{ip}]:{port}" if family is socket.AF_INET6 else f"{ip}:{port}"
+            for ip, family in hosts.items()
+        ]
+
+    async def stop(self, *, grace: float) -> None:
+        self._stopped = True
+        if self._expiry is not None:
+            self._expiry.stop()
+        deadline = Deadline(grace)
+        streams, self._streams = list(self._streams.values()), {}
+        closing = [stream.close(grace=grace) for stream in streams]
+        if self._snapshots is not None:
+            closing.append(self._snapshots.close())
+        closing += [remote.close() for remote in list(self._remotes)]
+        await asyncio.gather(*closing)
+        if self._retiring:
+            await asyncio.wait(self._retiring, timeout=deadline.remaining())
+            await settle(*self._retiring)
+        remaining = deadline.remaining()
+        await asyncio.gather(*(listener.stop(grace=remaining) for listener in self._listeners))
+
+    def _retire(self, stream: PeerStream) -> None:
+        """Close `stream` in the background, after it has sent its queue or timed out."""
+        closing = asyncio.get_running_loop().create_task(
+            stream.close(grace=self._config.request_timeout), name="raftify-retire-peer"
+        )
+        self._retiring.add(closing)
+        closing.add_done_callback(self._retiring.discard)
+
+
+class _Listener:
+    """A gRPC server on one port. Each has its own limit for connections."""
+
+    def __init__(
+        self, address: str, config: Config, logger: logging.Logger, *, is_peer_port: bool = False
+    ) -> None:
+        self._listen_address = address
+        self._config = config
+        self._logger = logger
+        self._is_peer_port = is_peer_port
+        self._server: grpc.aio.Server | None = None
+        #: gRPC uses this object at each TLS handshake, but does not keep a reference to it.
+        self._credentials: grpc.ServerCredentials | None = None
+        #: gRPC's internal tasks for this server; see `leak_server`.
+        self._serving: set[asyncio.Task[object]] = set()
+        self.servicer: RaftServicer | None = None
+        self.port = 0
+
+    async def start(
+        self, service: PeerApi, limits: CallLimits, streams: Mapping[int, PeerStream]
+    ) -> None:
+        addresses = await self._wait_for_own_address()
+        # Check the resolved addresses, because even `localhost` can refer to a public address.
+        check_protected(self._config, addresses)
+        self.servicer = RaftServicer(
+            service, limits, self._logger, streams, is_peer_port=self._is_peer_port
+        )
+        interceptor = DecodeErrorInterceptor(self.servicer.admission)
+        server = create_server(self._config, [interceptor], is_peer_port=self._is_peer_port)
+        register(self.servicer, server)
+        server.add_generic_rpc_handlers([self.servicer.health, self.servicer.services])
+        try:
+            self._bind(server, addresses)
+        except RuntimeError as error:
+            raise _in_use(self._listen_address) from error
+        before = asyncio.all_tasks()
+        # `stop` must also stop a server whose start was cancelled.
+        self._server = server
+        await server.start()
+        # Other code may have started tasks, too. gRPC's tasks have a known coroutine name.
+        self._serving = {t for t in asyncio.all_tasks() - before if is_server_task(t)}
+
+    async def _wait_for_own_address(self) -> list[str]:
+        """Return the result of `resolve_own_address`. Wait while the host name is unknown."""
+        loop = asyncio.get_running_loop()
+        next_warning = loop.time()
+        while True:
+            try:
+                return await resolve_own_address(self._listen_address)
+            except OSError as error:
+                if loop.time() >= next_warning:
+                    self._logger.warning(
+                        "cannot listen on %s yet, trying again: %s",
+                        self._listen_address, error.strerror,
+                    )  # fmt: skip
+                    next_warning = loop.time() + _WARNING_INTERVAL
+            await asyncio.sleep(_RESOLVE_INTERVAL)
+
+    def _bind(self, server: grpc.aio.Server, addresses: Sequence[str]) -> None:
+        if self._config.tls is not None:
+            self._credentials = server_credentials(self._config.tls)
+        for address in addresses:
+            if self._credentials is None:
+                self.port = server.add_insecure_port(address)
+            else:
+                self.port = server.add_secure_port(address, self._credentials)
+
+    async def stop(self, *, grace: float) -> None:
+        if self.servicer is not None:
+            await self.servicer.close(grace=grace)
+        if self._server is not None:
+            server, self._server = self._server, None
+            if any(task.cancelled() for task in self._serving):
+                leak_server(server, self._credentials)
+                return
+            # All calls have ended. Without a grace period gRPC would still log an error.
+            await server.stop(_SERVER_GRACE)
+
+
+def _check_certificate(config: Config, logger: logging.Logger) -> None:
+    """Raise ConfigError if the TLS settings are not valid for a node. Warn if they are weak."""
+    if config.tls is None:
+        return
+    # The files may have changed since the Config was created.
+    faults = config.tls.problems() or config.tls.problems_for_node()
+    if faults:
+        raise ConfigError("; ".join(f"tls: {fault}" for fault in faults))
+    if config.tls.crl:
+        revocations_of(config.tls)
+    if warning := config.tls.role_warning():
+        logger.warning("tls: %s", warning)
+
+
+async def resolve_own_address(address: str) -> list[str]:
+    """Return the addresses of this machine to which `address` refers, as `IP:port`.
+
+    The function binds each of them for a moment, because gRPC does not report why binding fails.
+
+    Raises:
+        AddressInUse: another socket uses the port.
+        ConfigError: the address is invalid, or binding it is not permitted.
+        TransportError: this machine does not have the IP address. It can arrive late at boot, so
+            a later start can succeed.
+        OSError: the host name does not refer to an address of this machine. This can be temporary:
+            the name server may learn the name, or its new address, after the node has started.
+    """
+    host, _, port = address.rpartition(":")
+    if not (port.isascii() and port.isdigit() and len(port) <= 5 and int(port) <= _LAST_PORT):
+        # The resolver accepts larger numbers, and the kernel uses their last 16 bits.
+        raise ConfigError(
+            f"cannot listen on {address}: use host:port with a port from 1 to {_LAST_PORT}, or 0 "
+            "for a free port"
+        )
+    try:
+        found = await asyncio.get_running_loop().getaddrinfo(
+            host.strip("[]"), int(port), type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+        )
+    except (OSError, ValueError) as error:
+        # An unknown host name can become known later, so the caller tries again.
+        if isinstance(error, socket.gaierror) and _HOST_NAME.fullmatch(host):
+            raise
+        raise ConfigError(f"cannot listen on {address}: {error}") from error
+    # A name server that blocks a name answers with 0.0.0.0. The node would listen on all addresses.
+    is_name = _HOST_NAME.fullmatch(host) and Address(address).ip is None
+    if is_name and any(where[0] in ("0.0.0.0", "::") for *_, where in found):  # noqa: S104
+        raise ConfigError(f"{address} does not identify a machine: it resolves to 0.0.0.0 or ::")
+    refused: OSError | None = None
+    usable = []
+    for family, kind, protocol, _, where in found:
+        try:
+            with socket.socket(family, kind, protocol) as probe:
+                if sys.platform != "win32":  # on Windows, the option allows a port that is in use
+                    probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                probe.bind(where)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise _in_use(address) from error
+            refused = error
+        else:
+            usable.append(f"[{where[0]}]" if family == socket.AF_INET6 else str(where[0]))
+    # A host name may have several addresses. One that can be bound is sufficient.
+    if usable or refused is None:
+        return [f"{ip}:{port}" for ip in usable]
+    if refused.errno != errno.EADDRNOTAVAIL:
+        raise ConfigError(f"cannot listen on {address}: {refused}") from refused
+    reason = (
+        f"this machine does not have the address {found[0][4][0]}; if it is reached through NAT or "
+        "a published port, set listen_address"
+    )
+    if _HOST_NAME.fullmatch(host):
+        raise OSError(refused.errno, reason)
+    raise TransportError(f"cannot listen on {address}: {reason}") from refused
+
+
+def _in_use(address: str) -> AddressInUse:
+    return AddressInUse(
+        f"cannot listen on {address}: another program, or another node in this program, uses the "
+        "port; stop it or choose another port"
+    )

@@ -1,0 +1,182 @@
+"""Fixed limits for the calls of clients: places, turns and windows (decision 42).
+
+A client with credentials can be slow or faulty, and must then not stop the others. The node does
+not defend its resources against a deliberate attack by such a client. There are four rules:
+
+1. Each role has a number of *places* for each kind of call. A call without a place is refused.
+2. A connection has a few *turns* for unary calls with a payload. Its other calls wait unread, and
+   have no place yet.
+3. A stream has a *window* of items and bytes without a sent result. At a full window the node stops
+   reading, and gRPC's flow control slows the caller down. Many busy streams get smaller windows,
+   because the items of other callers wait behind theirs.
+4. A small item can have a large result, and `apply` never waits for a reader. So a window starts
+   small, and grows only while results like the last ones would fit into it. One counter has the
+   unsent results of all streams. Above its limit, a stream whose own results exceed its window gets
+   an error instead of each further large result.
+
+For example, a client sends 5,000 proposals with results of 1 MiB, and does not read. One small
+window of them is applied, and the others wait. If many small results have enlarged the window
+before, the node keeps the first large results, and replaces the others by errors. A second client
+has few unsent results, so it loses none, unless one follower forwards the proposals of both.
+
+Members need no place and no turn, and their windows do not shrink. So clients cannot stop the
+replication, or the calls that a follower forwards.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import Final, Literal
+from weakref import WeakValueDictionary
+
+from raftify.config import Config
+from raftify.errors import Overloaded
+from raftify.transport.interface import CallerRole, VerifiedCaller
+
+#: Each kind has separate places, so that a flood of one kind does not keep out the others.
+#: - "payload": a unary call with a proposal or a query, or a short `GrpcMethod`.
+#: - "call": another unary call, or a stream of proposals.
+#: - "queries": a stream of queries.
+#: - "stream": a call that can be idle for any time, such as ReadStream.
+#: - "probe": a health check.
+CallKind = Literal["payload", "call", "queries", "stream", "probe"]
+
+#: An unread response of a unary call takes almost three times its size inside gRPC.
+_TURNS_PER_CONNECTION: Final = 8
+#: The items in the window of a member, which forwards the calls of many clients.
+_MEMBER_ITEMS: Final = 4096
+#: The busy streams share the items of this many windows equally.
+_SHARED_WINDOWS: Final = 2
+#: The smallest share.
+_MIN_ITEMS: Final = 16
+#: The bytes of the largest window. The busy streams of clients share them, too.
+_WINDOW_BYTES: Final = 16 << 20
+#: The unsent results of all streams, above which large results can be dropped.
+_MAX_UNSENT_BYTES: Final = 64 << 20
+
+
+class CallLimits:
+    """Counts the running calls of a node, and their unsent results."""
+
+    def __init__(self, config: Config) -> None:
+        self.config = config
+        #: The windows with an item that waits or has no sent result.
+        self.busy: set[Window] = set()
+        #: The sum of the unsent results of all windows.
+        self.unsent_bytes = 0
+        self._running: Counter[tuple[CallerRole, CallKind]] = Counter()
+        self._turns: WeakValueDictionary[str, asyncio.Semaphore] = WeakValueDictionary()
+
+    def admit(self, caller: VerifiedCaller, kind: CallKind) -> None:
+        """Take a place until the current task ends. Raise Overloaded if none is free."""
+        if caller.node_id:
+            return
+        key = caller.role, kind
+        if self._running[key] >= self.config.max_client_calls:
+            raise Overloaded(
+                f"this node already serves {self._running[key]} client calls of this kind "
+                "(Config.max_client_calls): retry later, or use fewer concurrent calls"
+            )
+        task = asyncio.current_task()
+        assert task is not None
+        self._running[key] += 1
+        task.add_done_callback(lambda _: self._running.subtract([key]))
+
+    async def take_turn(self, peer: str) -> None:
+        """Wait for a turn of the connection `peer`, and keep it until the current task ends.
+
+        gRPC sends the response in that task, so an unread response keeps its turn.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        turns = self._turns.setdefault(peer, asyncio.Semaphore(_TURNS_PER_CONNECTION))
+        await turns.acquire()
+        task.add_done_callback(lambda _: turns.release())
+
+
+class Window:
+    """Counts the items of one stream, from their arrival until their results are sent.
+
+    Args:
+        max_items: the size of a client's window while few streams are busy.
+        first_items: its size until results were sent, and after large ones.
+    """
+
+    def __init__(
+        self, limits: CallLimits, max_items: int, first_items: int, *, is_member: bool
+    ) -> None:
+        self._limits = limits
+        self._max_items = _MEMBER_ITEMS if is_member else max_items
+        self._first_items = first_items
+        #: The size that the sent results allow. Each result adds one item, as in TCP's slow start.
+        self._allowed_items = first_items
+        self._is_member = is_member
+        #: The number of items that may be in the window now.
+        self._size = self._max_items
+        #: No further item enters while the window has this many bytes.
+        self._max_bytes = _WINDOW_BYTES
+        #: The items without a sent result, including those that wait for room.
+        self.unanswered = 0
+        #: Those of them that have entered the window.
+        self._items = 0
+        #: The data of the items that have no result yet.
+        self._request_bytes = 0
+        self._unsent_bytes = 0
+        self._has_sent = asyncio.Event()
+
+    def on_arrival(self, items: int) -> None:
+        """Count the items of a batch that is not empty."""
+        self.unanswered += items
+        self._limits.busy.add(self)
+        self._resize()
+
+    def enter(self, request_bytes: int) -> bool:
+        """Let one item into the window. Return False if the window is full."""
+        if self._items >= self._size or self._request_bytes + self._unsent_bytes >= self._max_bytes:
+            return False
+        self._items += 1
+        self._request_bytes += request_bytes
+        return True
+
+    async def wait(self) -> None:
+        """Wait until further results are sent."""
+        self._has_sent.clear()
+        await self._has_sent.wait()
+        self._resize()
+
+    @property
+    def drops_large_results(self) -> bool:
+        return self._limits.unsent_bytes > _MAX_UNSENT_BYTES and self._unsent_bytes > _WINDOW_BYTES
+
+    def on_result(self, request_bytes: int, result_bytes: int) -> None:
+        """Count the result of an item instead of its data."""
+        self._request_bytes -= request_bytes
+        self._unsent_bytes += result_bytes
+        self._limits.unsent_bytes += result_bytes
+
+    def on_sent(self, items: int, result_bytes: int) -> None:
+        """Release the items whose results go to gRPC. It holds one message of a stream at most."""
+        if items:
+            fitting = _WINDOW_BYTES * items // max(result_bytes, 1)
+            grown = min(self._allowed_items + items, fitting, self._max_items)
+            self._allowed_items = max(grown, self._first_items)
+        self.unanswered -= items
+        self._items -= items
+        self._unsent_bytes -= result_bytes
+        self._limits.unsent_bytes -= result_bytes
+        if not self.unanswered:
+            self._limits.busy.discard(self)
+        self._has_sent.set()
+
+    def close(self) -> None:
+        """Release the share and the results of a stream that has ended."""
+        self._limits.unsent_bytes -= self._unsent_bytes
+        self._limits.busy.discard(self)
+
+    def _resize(self) -> None:
+        if not self._is_member:
+            streams = len(self._limits.busy)
+            share = _SHARED_WINDOWS * self._max_items // streams
+            self._size = min(max(share, _MIN_ITEMS), self._allowed_items)
+            self._max_bytes = _WINDOW_BYTES // streams

@@ -1,0 +1,319 @@
+"""ProposeSession: the server side of ProposeStream, which carries the writes of one caller.
+
+A unary call for each proposal would cost a task and a gRPC call for each entry. So a client, or a
+member that forwards, sends batches on one stream. Each item has a request id, and is an entry for
+the log or a request for the node's `Service`. One task reads the batches and passes each item to
+the node, which returns a future. If `server.py` gives the session a `LeaderApi`, the items go
+through it, so that a follower forwards them to the leader. A second task sends the results with
+their request ids. This "session" is only the stream; it has no relation to the sessions of
+`sessions.py`.
+
+An item is passed on only when the stream's `Window` has room (`limits.py`). For example, a batch
+has more items than the window. Its last items wait until the first results are sent, and the next
+batch stays unread. While the caller reads slowly, the second task pauses between two messages
+(`connection/pacing.py`).
+
+Invariants:
+
+- Items are passed on in the order of the stream. Results can have another order.
+- Each item gets one result or one error, unless the stream ends first.
+- The wait for the window counts for the timeout of an item. An item whose timeout ends there is
+  not passed on, and fails with Overloaded.
+- A result that is dropped, or too large for a message, becomes OutcomeUnknown.
+- The end of the stream cancels no proposal.
+- If a client's entry has a session header, the verified caller is written into it as the owner of
+  the session. Only a member can send an item in the name of another caller.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from itertools import count
+from typing import Final
+
+from raftify.concurrency.tasks import settle
+from raftify.errors import NodeStopped, OutcomeUnknown, Overloaded, RaftifyError
+from raftify.latency import Calls
+from raftify.sessions import with_owner
+from raftify.transport.connection.channel import max_payload_bytes
+from raftify.transport.connection.pacing import Pacer, Receipts
+from raftify.transport.incoming.admission import decode_request
+from raftify.transport.incoming.limits import CallLimits, Window
+from raftify.transport.interface import LeaderApi, NodeApi, VerifiedCaller
+from raftify.transport.protocol.authorization import caller_of, owner_for
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.codec import error_to_wire
+
+#: A result of at most this size is never dropped.
+_SMALL_BYTES: Final = 16 << 10
+#: The bytes of the results in one message, unless a single result is larger.
+_RESULT_BYTES: Final = 1 << 20
+#: Estimated bytes that protobuf adds to each result.
+_PER_RESULT_BYTES: Final = 32
+#: The number of results in one message. With small messages, the client can already propose its
+#: next entries while this node still encodes the remaining results.
+_MAX_RESULTS: Final = 256
+
+_WAITED_TOO_LONG: Final = (
+    "the call waited behind earlier calls of its client until its deadline: send fewer at a time"
+)
+
+
+class ProposeSession:
+    """Serves one stream with two tasks: one proposes batches, the other writes results."""
+
+    #: The name of the RPC.
+    NAME = "ProposeStream"
+    #: The items in the window of a client.
+    WINDOW = 1024
+    #: The same until the results have proved small.
+    FIRST_WINDOW = 16
+
+    def __init__(
+        self,
+        node: NodeApi,
+        limits: CallLimits,
+        write: Callable[[bytes], Awaitable[None]],
+        message_bytes: int,
+        caller: VerifiedCaller,
+        *,
+        logger: logging.Logger,
+        calls: Calls,
+        leader: LeaderApi | None = None,
+    ) -> None:
+        """Create a session.
+
+        Args:
+            write: sends one encoded message of results.
+            message_bytes: size of the largest message that both ends accept.
+            calls: the metrics for the proposals of a client. Forwarded proposals are not recorded
+                here, because the forwarding member records them.
+            leader: processes the proposals of a client. None: `node` does, if it leads.
+        """
+        self._node = node
+        self._leader = leader
+        self._propose = (leader or node).propose
+        self._request = (leader or node).request
+        self._sender = caller.for_service()
+        self._is_member = bool(caller.node_id)
+        self._calls = Calls() if self._is_member else calls
+        self._owner = owner_for(caller)
+        self._default_timeout = limits.config.proposal_timeout
+        self._message_limit = max_payload_bytes(message_bytes)
+        self._write = write
+        self._logger = logger
+        self._window = Window(limits, self.WINDOW, self.FIRST_WINDOW, is_member=self._is_member)
+        #: The unsent results, with their request ids. Errors are stored in their wire form, because
+        #: the traceback of an exception would keep the proposals in memory.
+        self._results: list[tuple[int, bytes | pb.Error]] = []
+        #: The future, the request id and the size of each item without a result, by a serial
+        #: number. A caller can repeat an id, and a `Service` can return one future twice.
+        self._running: dict[int, tuple[asyncio.Future[bytes], int, int]] = {}
+        self._numbers = count()
+        self._results_ready = asyncio.Event()
+        self._receipts = Receipts(self._results_ready.set)
+        self._pacer = Pacer(self._results_ready.set)
+        #: The caller sends receipts. A caller that uses the generated stub need not do that.
+        self._sends_receipts = False
+        #: The reading task waits for a message of such a caller. Results pause only then. At other
+        #: times, the receipt can be unread because the reading task waits until results are sent.
+        self._awaits_receipt = False
+        #: The client has closed its side of the stream.
+        self._no_more_requests = False
+        #: The node is stopping; see `finish`.
+        self._finishing = False
+
+    async def serve(self, read: Callable[[], Awaitable[object]]) -> None:
+        """Serve the stream until the client has closed it and received all results.
+
+        Raises:
+            MalformedMessage: a request is not a batch of proposals.
+            NodeStopped: `finish` was called.
+        """
+        loop = asyncio.get_running_loop()
+        reading = loop.create_task(self._read(read), name="raftify-propose-read")
+        writing = loop.create_task(self._write_results(), name="raftify-propose-write")
+        try:
+            await asyncio.wait((reading, writing), return_when=asyncio.FIRST_COMPLETED)
+            if reading.done():
+                reading.result()
+            await writing
+            if self._finishing:
+                raise NodeStopped("this node is stopping")
+        finally:
+            self._pacer.resume()
+            self._window.close()
+            self._abandon_running()
+            self._results.clear()
+            await settle(reading, writing)
+
+    def _abandon_running(self) -> None:
+        """Forget the unfinished items at the end of the stream."""
+        self._running.clear()
+
+    def finish(self) -> None:
+        """Send the results that are available, then end the stream: the node is stopping."""
+        self._finishing = True
+        for number, (future, _, _) in [*self._running.items()]:
+            if future.done():
+                self._on_done(number, future)
+        self._results_ready.set()
+
+    # -- proposals --------------------------------------------------------------------------
+
+    async def _read(self, read: Callable[[], Awaitable[object]]) -> None:
+        # `_read_batch` is a separate function so that its variables are freed. Otherwise an idle
+        # stream would keep its last batch in memory.
+        while await self._read_batch(read):  # noqa: ASYNC110 - it does not poll
+            await asyncio.sleep(0)  # many batches must not block the event loop
+        self._no_more_requests = True
+        self._results_ready.set()
+
+    async def _read_batch(self, read: Callable[[], Awaitable[object]]) -> bool:
+        """Read one batch and pass it on. Return False at the end of the stream."""
+        self._awaits_receipt = self._sends_receipts
+        data = await read()
+        self._awaits_receipt = False
+        self._pacer.resume()
+        if not isinstance(data, bytes):
+            return False
+        batch = decode_request(pb.ProposeBatch.FromString, self.NAME, data)
+        items = batch.items
+        self._sends_receipts = batch.HasField("receipt")
+        if self._sends_receipts:
+            self._pacer.on_receipt(batch.receipt)
+            if items:
+                self._receipts.on_batch()
+        del data
+        if items:
+            await self._start(items)
+        return True
+
+    async def _start(self, items: Sequence[pb.ProposeItem]) -> None:
+        """Pass on each item when the window has room."""
+        loop = asyncio.get_running_loop()
+        arrival = loop.time()
+        waited = 0.0
+        self._window.on_arrival(len(items))
+        for item in items:
+            data = item.data
+            while not self._window.enter(len(data)):
+                await self._window.wait()
+                waited = loop.time() - arrival
+            timeout = (item.timeout_ms / 1000 or self._default_timeout) - waited
+            if timeout <= 0:
+                future = _failed(Overloaded(_WAITED_TOO_LONG))
+            else:
+                try:
+                    future = self._begin(item, data, timeout)
+                except RaftifyError as error:
+                    future = _failed(error)
+            number = next(self._numbers)
+            self._running[number] = future, item.request_id, len(data)
+            future.add_done_callback(partial(self._on_done, number))
+        self._calls.follow(future)
+
+    def _begin(self, item: pb.ProposeItem, data: bytes, timeout: float) -> asyncio.Future[bytes]:
+        """Pass one item to the node or to the leader."""
+        if item.is_request:
+            caller = caller_of(item, self._sender, is_member=self._is_member)
+            return self._request(data, timeout=timeout, caller=caller)
+        return self._propose(
+            with_owner(data, self._owner) if self._owner else data, timeout=timeout
+        )
+
+    # -- results ----------------------------------------------------------------------------
+
+    def _on_done(self, number: int, future: asyncio.Future[bytes]) -> None:
+        """Queue the result of an item, unless the stream has ended."""
+        # asyncio logs an exception that is never retrieved, so do that also after the end.
+        error = self._cancellation() if future.cancelled() else future.exception()
+        if number not in self._running:
+            return
+        _, request_id, size = self._running.pop(number)
+        result = future.result() if error is None else error
+        if type(result) is not bytes or len(result) > _SMALL_BYTES:
+            result = self._checked(result)
+        if isinstance(result, bytes):
+            self._window.on_result(size, len(result))
+            self._results.append((request_id, result))
+        else:
+            self._window.on_result(size, 0)
+            self._calls.count(result)
+            self._results.append((request_id, error_to_wire(result)))
+        self._results_ready.set()
+
+    def _cancellation(self) -> RaftifyError:
+        """Return the error for an item whose future was cancelled."""
+        return NodeStopped("the node cancelled the proposal")
+
+    def _checked(self, result: object) -> bytes | BaseException:
+        """Return the answer for an exception, a large result, or a result of another type."""
+        if isinstance(result, BaseException):
+            return result
+        if not isinstance(result, bytes):
+            kind = type(result).__name__
+            return OutcomeUnknown(f"`request` of the service returned {kind}, not bytes")
+        if len(result) > self._message_limit:
+            return OutcomeUnknown(
+                f"the entry was applied, but its result of {len(result)} bytes exceeds "
+                "Config.max_grpc_message_bytes of the node or of the client"
+            )
+        if self._window.drops_large_results:
+            return OutcomeUnknown(
+                "the entry was applied, but its result was dropped: read faster, or ask for fewer "
+                "large results at a time"
+            )
+        return result
+
+    async def _write_results(self) -> None:
+        while True:
+            await self._results_ready.wait()
+            self._results_ready.clear()
+            while self._results and not self._is_paused():
+                await self._write(self._take_results())
+            if self._finishing or (self._no_more_requests and not self._window.unanswered):
+                return
+            if self._receipts.is_due:
+                await self._write(self._new_message().SerializeToString())
+
+    def _new_message(self) -> pb.ProposeResults:
+        receipt = self._receipts.take()
+        return pb.ProposeResults(applied_index=self._node.applied_index, receipt=receipt)
+
+    def _is_paused(self) -> bool:
+        return self._pacer.is_paused and self._awaits_receipt and not self._finishing
+
+    def _take_results(self) -> bytes:
+        """Remove the next results from the queue, and return them as one encoded message."""
+        answers, room, taken, size = self._results, _RESULT_BYTES, 0, 0
+        results = self._new_message()
+        add = results.results.add
+        for request_id, result in answers[:_MAX_RESULTS]:
+            if not isinstance(result, bytes):
+                if room <= 0:
+                    break
+                add(request_id=request_id, error=result)
+                room -= 1024  # an estimate for the size of an error
+            elif len(result) > room and taken:
+                break
+            else:
+                add(request_id=request_id, result=result)
+                room -= len(result) + _PER_RESULT_BYTES
+                size += len(result)
+            taken += 1
+        message: bytes = results.SerializeToString()
+        self._window.on_sent(taken, size)
+        del answers[:taken]
+        if self._sends_receipts:
+            self._pacer.on_batch(is_full=bool(answers))
+        return message
+
+
+def _failed(error: RaftifyError) -> asyncio.Future[bytes]:
+    future: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+    future.set_exception(error)
+    return future

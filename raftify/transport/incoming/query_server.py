@@ -1,0 +1,89 @@
+"""QuerySession: the server side of QueryStream, which carries the reads of one caller.
+
+The stream has the same batches, tasks and flow control as the stream of proposals; read
+`propose_server.py` first. An item is a query, or a request for a read index. This node answers a
+`stale` or `local` query itself. Other reads need the leader: a member forwards them for a client
+that wants this, and otherwise answers only if it leads.
+
+A small query can have a large result, so the window has fewer items.
+
+Invariants:
+
+- The stream never proposes, so a read-only client may open it.
+- A result that is not bytes, or too large for a message, fails with QueryFailed. An unexpected
+  exception is logged, and the caller does not get its text.
+- A dropped result becomes Overloaded, so the caller can repeat the read.
+- The end of the stream cancels its reads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+
+from raftify.callers import response_bytes
+from raftify.errors import Overloaded, QueryFailed, RaftifyError, TransportError
+from raftify.errors.responses import response_too_large
+from raftify.transport.incoming.propose_server import ProposeSession
+from raftify.transport.interface import NodeApi
+from raftify.transport.protocol.rpcs import with_margin
+from raftify.wire import raft_service_pb2 as pb
+
+_Read = Callable[[NodeApi, bytes, float], Awaitable[bytes]]
+
+
+class QuerySession(ProposeSession):
+    """Serves one stream of reads."""
+
+    NAME = "QueryStream"
+    WINDOW = 256
+    FIRST_WINDOW = 64
+
+    def _abandon_running(self) -> None:
+        for future, _, _ in self._running.values():
+            future.cancel()
+        super()._abandon_running()
+
+    def _begin(self, item: pb.ProposeItem, data: bytes, timeout: float) -> asyncio.Future[bytes]:
+        """Start one read on this node, or forward it to the leader."""
+        timeout = with_margin(timeout)
+        read: _Read = _read_index if item.is_read_index else _query
+        if item.stale or item.local:
+            work = self._node.query(data, timeout=timeout, stale=item.stale, local=item.local)
+        elif self._leader is None:
+            work = read(self._node, data, timeout)
+        else:
+            work = self._leader.forward(
+                lambda node, remaining: read(node, data, remaining),
+                timeout=timeout,
+                what="the read",
+                repeatable=True,
+            )
+        return asyncio.ensure_future(work)
+
+    def _cancellation(self) -> RaftifyError:
+        return QueryFailed("the query was cancelled")
+
+    def _checked(self, result: object) -> bytes | BaseException:
+        if isinstance(result, RaftifyError):
+            return result
+        if isinstance(result, BaseException):
+            self._logger.error("answering %s failed", self.NAME, exc_info=result)
+            return TransportError("internal error; see the log of this node")
+        try:
+            response = response_bytes(result)
+        except QueryFailed as error:
+            return error
+        if len(response) > self._message_limit:
+            return response_too_large(len(response))
+        if self._window.drops_large_results:
+            return Overloaded("too many unread responses wait on this stream: read faster")
+        return response
+
+
+def _query(node: NodeApi, data: bytes, timeout: float) -> Awaitable[bytes]:
+    return node.query(data, timeout=timeout)
+
+
+async def _read_index(node: NodeApi, _data: bytes, timeout: float) -> bytes:
+    return (await node.read_index(timeout=timeout)).to_bytes(8)

@@ -1,0 +1,430 @@
+"""RaftServicer: the handlers of raft_service.proto. They check each caller and call the node.
+
+Any program that reaches the port can call, and a caller can lose its rights while its stream is
+open. This module connects the checks with the three kinds of calls:
+
+- Streams of peers (Messages, InstallSnapshot). The node checks the handshake in the metadata,
+  counts the stream, and confirms with initial metadata. Then batches go to `PeerApi.receive`,
+  and snapshots to `SnapshotReceiver`. Large batches are decoded on a thread.
+- Streams of clients and of forwarding members (ProposeStream, QueryStream). The caller needs the
+  roles of Propose or Query, and the stream counts for `CallLimits`. A `ProposeSession` or a
+  `QuerySession` serves it. If the caller is a node or has a member certificate, its role is checked
+  again for each batch.
+- Unary calls. `protocol/rpcs.py` has their handlers and roles. The method `admission` checks the
+  caller before the request is read, and `_serve_unary` checks it again afterwards.
+
+The servicer also owns two `GrpcRouter`s: for the health checks, and for a program's gRPC methods.
+The servicer decides whether a follower forwards a call to the leader. That is the default for
+clients, but a call of a node, or one with a member certificate, is not forwarded. `close` ends the
+streams of peers and the calls of the routers at once, and gives the unary RPCs time to finish. The
+streams of clients send only the results that they already have.
+
+For example, node 2 opens Messages to node 1, and is removed from the cluster an hour later. Node 1
+repeats the check of the handshake for each batch. When node 1 has the removal on its disk, the next
+batch ends the stream with NodeRemoved. With TLS, `CallRechecker` also ends idle streams whose
+certificate is revoked.
+
+Invariants:
+
+- No Raft message reaches the node unless its sender and receiver match an accepted handshake.
+- The peer port (`peer_address`) refuses the calls of clients, except for GetPeers and Discover.
+- A RaftifyError reaches the caller as a gRPC status with the typed error. Any other exception is
+  logged, and the caller gets only the status INTERNAL.
+- After `close` has begun, new RPCs of raft_service.proto fail with NodeStopped.
+"""
+
+# ruff: noqa: N802 - the generated base class names the calls
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
+from typing import Any, Final
+
+import grpc
+
+from raftify.concurrency.event_loop import is_wall_clock_replaced
+from raftify.concurrency.tasks import Deadline, settle
+from raftify.concurrency.threads import run_in_pool
+from raftify.core.types import Message
+from raftify.errors import NodeStopped, PermissionDenied, RaftifyError
+from raftify.transport.connection.channel import max_reassembled_bytes
+from raftify.transport.connection.rpc_errors import RpcContext, call_status
+from raftify.transport.connection.trust import identify
+from raftify.transport.incoming.admission import INSTALL_SNAPSHOT, MESSAGES, PeerStreamLimiter
+from raftify.transport.incoming.health_service import health_methods
+from raftify.transport.incoming.limits import CallKind, CallLimits
+from raftify.transport.incoming.propose_server import ProposeSession
+from raftify.transport.incoming.query_server import QuerySession
+from raftify.transport.incoming.recheck import CallRechecker
+from raftify.transport.incoming.services import CallContext, GrpcRouter
+from raftify.transport.incoming.snapshot_receiver import SnapshotReceiver
+from raftify.transport.interface import (
+    CallerRole,
+    Handshake,
+    LeaderApi,
+    PeerApi,
+    VerifiedCaller,
+)
+from raftify.transport.outgoing.peer_stream import PeerStream
+from raftify.transport.protocol.authorization import (
+    authorize,
+    certified_handshake,
+    check_request,
+)
+from raftify.transport.protocol.handshake import (
+    ACCEPTED_KEY,
+    LIMIT_KEY,
+    Metadata,
+    check_messages,
+    negotiated_message_bytes,
+    read_handshake,
+    wants_forwarding,
+)
+from raftify.transport.protocol.rpcs import PROPOSE, QUERY, READ_STREAM, RPCS, A, Q, Rpc
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.framing import Reassembler, unpack_batch
+from raftify.wire.raft_service_pb2_grpc import RaftServiceServicer
+
+#: Batches larger than this are decoded on a thread, because many small entries would block the
+#: event loop for too long.
+_MAX_INLINE_BYTES: Final = 2 << 20
+#: The same limit for senders outside this node's membership, which get less of the loop's time.
+_MAX_INLINE_BYTES_NON_MEMBER: Final = 64 << 10
+_INTERNAL_ERROR: Final = "internal error; see the log of this node"
+
+
+class RaftServicer(RaftServiceServicer):
+    """Serves a node's `PeerApi`. It must be used with `DecodeErrorInterceptor`.
+
+    `streams` has this node's streams to its peers. They carry the receipts for the peers' batches.
+    With `is_peer_port`, it serves no clients.
+    """
+
+    def __init__(
+        self,
+        service: PeerApi,
+        limits: CallLimits,
+        logger: logging.Logger,
+        streams: Mapping[int, PeerStream],
+        *,
+        is_peer_port: bool = False,
+    ) -> None:
+        self._is_peer_port = is_peer_port
+        self._service = service
+        self._limits = limits
+        self._config = config = limits.config
+        self._logger = logger
+        self._streams = streams
+        for rpc in RPCS.values():
+            setattr(self, rpc.name, partial(self._serve_unary, rpc))
+        self._snapshots = SnapshotReceiver(service, config, logger)
+        self._limiter = PeerStreamLimiter()
+        self._rechecker = CallRechecker(self._recheck)
+        # The limit for the entries in one batch. A peer with the same settings sends at most a
+        # third of this number.
+        self._max_entries = max(1 << 16, config.raft_config.max_size_per_msg // 2)
+        # Only one thread decodes the batches of non-members, because threads compete with the event
+        # loop for the interpreter.
+        self._non_member_lock = asyncio.Lock()
+        self._sessions: set[ProposeSession] = set()
+        #: The tasks of the streams of peers, and those of all other RPCs; see `close`.
+        self._peer_calls: set[asyncio.Task[object]] = set()
+        self._other_calls: set[asyncio.Task[object]] = set()
+        self._closing = False
+        self.services = GrpcRouter(self, self._admit_reader, config, logger)
+        # Health checks have their own limit: a probe must not fail because the node is busy.
+        self.health = GrpcRouter(
+            self, lambda context, _: self._admit_reader(context, "probe"),
+            config, logger, health_methods(service),
+        )  # fmt: skip
+
+    async def admission(self, name: str, context: RpcContext) -> None:
+        """Check the caller of the RPC `name`, wait for its turn, and count the call.
+
+        Raises:
+            Overloaded: too many calls are running.
+            PeerRejected, PermissionDenied: see `authorize`.
+        """
+        caller = self._authorize(rpc := RPCS[name], context)
+        if not rpc.has_payload:
+            self._limits.admit(caller, "stream" if rpc is READ_STREAM else "call")
+        elif not caller.node_id:
+            await self._limits.take_turn(context.peer())
+            self._limits.admit(caller, "payload")
+
+    async def take_turn(self, context: CallContext) -> None:
+        """Wait for the turn of a short `GrpcMethod`, and count the call."""
+        await self._limits.take_turn(context.peer())
+        self._limits.admit(self._authorize(QUERY, context), "payload")
+
+    @contextmanager
+    def _admit_reader(self, context: CallContext, kind: CallKind) -> Iterator[None]:
+        """Check and count a call of `services`. End it when its caller may no longer read."""
+        caller = self._authorize(QUERY, context)
+        with self._until_revoked(context, QUERY):
+            if kind != "payload":  # see `take_turn`
+                self._limits.admit(caller, kind)
+            yield
+
+    def check_writer(self, context: CallContext) -> VerifiedCaller:
+        """Return the caller. Raise PermissionDenied unless it may propose."""
+        return self._authorize(PROPOSE, context)
+
+    async def close(self, *, grace: float) -> None:
+        """End the calls of peers immediately, and other calls after at most `grace` seconds."""
+        self._closing = True
+        deadline = Deadline(grace)
+        for task in self._peer_calls:
+            task.cancel()
+        for session in self._sessions:
+            session.finish()
+        await self.services.close()
+        await self.health.close()
+        calls = self._peer_calls | self._other_calls
+        if calls:
+            await asyncio.wait(calls, timeout=grace)
+        await settle(*self._peer_calls, *self._other_calls)
+        await self._snapshots.close(grace=deadline.remaining())
+
+    def _own_id(self) -> int:
+        return self._service.handshake().from_id
+
+    async def send_accepted(self, context: RpcContext) -> None:
+        """Send the initial metadata that accepts a stream, with this node's message limit."""
+        metadata: Metadata = (
+            (ACCEPTED_KEY, str(self._own_id())),
+            (LIMIT_KEY, str(self._config.max_grpc_message_bytes)),
+        )
+        sending = asyncio.ensure_future(context.send_initial_metadata(metadata))
+        try:
+            await asyncio.shield(sending)
+        except asyncio.CancelledError:
+            # After an interrupted send, `abort` never returns and the stream stays open.
+            await asyncio.gather(sending, return_exceptions=True)
+            raise
+
+    # -- callers ----------------------------------------------------------------------------
+
+    def _certified(self, context: CallContext) -> VerifiedCaller:
+        """Return the caller according to its certificate alone. Without TLS, an administrator."""
+        tls = self._config.tls
+        return VerifiedCaller() if tls is None else identify(context.auth_context(), tls)
+
+    def _authorize(self, rpc: Rpc[Any, Any], context: CallContext) -> VerifiedCaller:
+        """Return the caller if it may call `rpc` on this port. Raises as `authorize` does."""
+        metadata = context.invocation_metadata()
+        caller = authorize(self._service, rpc, metadata, self._certified(context))
+        if self._is_peer_port and caller.role is not CallerRole.MEMBER and not rpc.any_cluster:
+            raise PermissionDenied(
+                "this port is the node's peer_address, which serves only members: use its `address`"
+            )
+        return caller
+
+    def _until_revoked(
+        self, context: CallContext, rpc: Rpc[Any, Any] | None = None
+    ) -> AbstractContextManager[None]:
+        """End the current stream when its certificate is revoked or blocked, even if it is idle."""
+        if self._config.tls is None:
+            return nullcontext()
+        return self._rechecker.until_refused(context, rpc)
+
+    def _recheck(self, context: CallContext, rpc: Rpc[Any, Any] | None) -> None:
+        """Raise if the caller's certificate is revoked or blocked, or may no longer call `rpc`."""
+        self._service.identify(self._certified(context), None)
+        if rpc is not None:
+            self._authorize(rpc, context)
+
+    def _leader_for(self, caller: VerifiedCaller, context: RpcContext) -> LeaderApi | None:
+        """Return the object that forwards the call to the leader; None if it is not forwarded.
+
+        A call with a member certificate is never forwarded. The leader would accept the forwarded
+        call with the rights of this member, and this member may not know yet that the calling
+        machine was removed. So that machine must call the leader directly.
+        """
+        forward = not caller.machine_name and wants_forwarding(context.invocation_metadata())
+        return self._service.leader if forward else None
+
+    # -- peers ------------------------------------------------------------------------------
+
+    async def Messages(self, _requests: object, context: RpcContext) -> pb.Empty:
+        async def receive() -> pb.Empty:
+            with self._accept_peer(context, MESSAGES) as handshake:
+                if stream := self._streams.get(handshake.from_id):
+                    stream.on_contact()
+                await self.send_accepted(context)
+                await self._read_batches(context, handshake)
+            return pb.Empty()
+
+        return await self._run_call("Messages", context, self._peer_calls, receive)
+
+    async def _read_batches(self, context: RpcContext, handshake: Handshake) -> None:
+        """Pass the messages of a peer to the node, until the peer closes its stream."""
+        pieces = Reassembler(max_reassembled_bytes(self._config))
+        batches = 0
+        while isinstance(packed := await context.read(), bytes):
+            batch = pieces.add(packed, allowed=self._is_member(handshake))
+            if batch is None:  # more pieces of this batch follow
+                continue
+            if len(batch) <= _MAX_INLINE_BYTES_NON_MEMBER:
+                messages, receipt = unpack_batch(batch, max_entries=self._max_entries)
+            else:
+                messages, receipt = await self._unpack_large(batch, handshake)
+            check_messages(messages, handshake, to_id=self._own_id())
+            # The peer may have been removed since the last batch.
+            self._service.check_handshake(handshake)
+            batches += bool(messages)
+            if stream := self._streams.get(handshake.from_id):
+                stream.on_read(batches, receipt)
+            if messages:
+                await self._service.receive(messages)
+
+    async def InstallSnapshot(self, _requests: object, context: RpcContext) -> pb.SnapshotReceipt:
+        async def receive() -> pb.SnapshotReceipt:
+            with self._accept_peer(context, INSTALL_SNAPSHOT) as handshake:
+                await self.send_accepted(context)
+                return await self._snapshots.receive(context.read, handshake, to_id=self._own_id())
+
+        return await self._run_call("InstallSnapshot", context, self._peer_calls, receive)
+
+    async def _unpack_large(self, packed: bytes, handshake: Handshake) -> tuple[list[Message], int]:
+        """Decode a batch above the limit for non-members, on a thread if its size requires that."""
+        unpack = partial(unpack_batch, packed, max_entries=self._max_entries)
+        if not self._is_member(handshake):
+            async with self._non_member_lock:
+                return await run_in_pool(None, unpack)
+        if len(packed) <= _MAX_INLINE_BYTES:
+            return unpack()
+        return await run_in_pool(None, unpack)
+
+    def _is_member(self, handshake: Handshake) -> bool:
+        return self._service.is_member(handshake.from_id)
+
+    @contextmanager
+    def _accept_peer(self, context: RpcContext, kind: str) -> Iterator[Handshake]:
+        """Check the handshake of a peer, and count its stream while it runs."""
+        certified = self._certified(context)
+        handshake = certified_handshake(read_handshake(context.invocation_metadata()), certified)
+        self._service.check_handshake(handshake)
+        is_member = self._is_member(handshake)
+        with (
+            self._limiter.peer_stream(kind, handshake.from_id, is_member=is_member),
+            self._until_revoked(context),
+        ):
+            yield handshake
+
+    # -- clients ----------------------------------------------------------------------------
+
+    async def ProposeStream(self, _requests: object, context: RpcContext) -> None:
+        await self._serve_stream(PROPOSE, context)
+
+    async def QueryStream(self, _requests: object, context: RpcContext) -> None:
+        await self._serve_stream(QUERY, context)
+
+    async def _serve_stream(self, rpc: Rpc[Any, Any], context: RpcContext) -> None:
+        """Serve ProposeStream if `rpc` is PROPOSE, or QueryStream if it is QUERY."""
+        writes, latencies = rpc.is_mutation, self._service.latencies
+        create = ProposeSession if writes else QuerySession
+        kind: CallKind = "call" if writes else "queries"
+
+        async def write_to_node(results: bytes) -> None:
+            # The forwarding member returns a result only after it has applied the entry itself. So
+            # it needs the commit index now, not with the next heartbeat.
+            self._service.broadcast_commit()
+            await context.write(results)
+
+        async def read_from_machine() -> object:
+            batch = await context.read()
+            # The machine may have been removed since the last batch.
+            self._authorize(rpc, context)
+            return batch
+
+        async def serve() -> None:
+            caller = self._authorize(rpc, context)
+            self._limits.admit(caller, kind)
+            with self._until_revoked(context):
+                await self.send_accepted(context)
+                limit = negotiated_message_bytes(
+                    context.invocation_metadata(), self._config.max_grpc_message_bytes
+                )
+                session = create(
+                    self._service.api,
+                    self._limits,
+                    write_to_node if writes and caller.node_id else context.write,
+                    limit,
+                    caller,
+                    logger=self._logger,
+                    calls=latencies.write if writes else latencies.read,
+                    leader=self._leader_for(caller, context),
+                )
+                self._sessions.add(session)
+                try:
+                    is_machine = caller.node_id or caller.machine_name
+                    await session.serve(read_from_machine if is_machine else context.read)
+                finally:
+                    self._sessions.discard(session)
+
+        await self._run_call(f"{rpc.name}Stream", context, self._other_calls, serve)
+
+    async def _serve_unary(self, rpc: Rpc[Q, A], request: Q, context: RpcContext) -> A:
+        async def serve() -> A:
+            # The caller may have lost its rights since `admission`, while the request was read.
+            caller = self._authorize(rpc, context)
+            check_request(self._service, rpc, request, caller)
+            with rpc.measure(self._service.latencies, caller):
+                return await rpc.serve(
+                    self._service.api,
+                    request,
+                    self._config,
+                    # gRPC subtracts `time.time()` from the deadline. The result is wrong if a test
+                    # has replaced that function.
+                    None if is_wall_clock_replaced() else context.time_remaining(),
+                    self._leader_for(caller, context),
+                )
+
+        return await self._run_call(rpc.name, context, self._other_calls, serve)
+
+    # -- all calls --------------------------------------------------------------------------
+
+    async def _run_call(
+        self,
+        name: str,
+        context: RpcContext,
+        calls: set[asyncio.Task[object]],
+        work: Callable[[], Awaitable[A]],
+    ) -> A:
+        """Run `work`, and convert its exception to a gRPC status.
+
+        Args:
+            calls: has the current task until the task ends, so that `close` can wait for it.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        calls.add(task)
+        task.add_done_callback(calls.discard)
+        try:
+            self._check_open()
+            return await work()
+        except RaftifyError as error:
+            status = call_status(error)
+        except asyncio.CancelledError:
+            if not self._closing or context.cancelled():
+                raise
+            task.uncancel()
+            status = call_status(NodeStopped("this node is stopping"))
+        except grpc.aio.AbortError:
+            raise
+        except grpc.aio.InternalError as error:
+            # A write failed because the caller disconnected; this task is about to be cancelled.
+            raise asyncio.CancelledError from error
+        except Exception:
+            self._logger.exception("answering %s failed", name)
+            status = grpc.StatusCode.INTERNAL, _INTERNAL_ERROR, ()
+        return await context.abort(*status)
+
+    def _check_open(self) -> None:
+        if self._closing:
+            raise NodeStopped("this node is stopping")

@@ -1,0 +1,459 @@
+"""The caller's side of the proposal stream and of the query stream to one node.
+
+A unary gRPC call for each proposal or read would cost far more than the work itself. So a caller
+keeps one stream of each kind open, and one task writes the waiting items in batches of up to about
+1 MiB. Each item gets an id, because the results arrive in any order. `ProposalStream` carries
+proposals, and the requests for a `Service`. Its subclass `QueryStream` carries reads. This module
+calls all of these items proposals. The stream opens for the first proposal, and again for the first
+after a failure. While one end reads slowly, the other one pauses between two batches
+(`connection/pacing.py`).
+
+Example: proposals A and B were written with the ids 7 and 8, and C still waits in the queue. The
+result of 8 arrives and resolves the future of B. Then the connection breaks. A fails with
+`OutcomeUnknown`, because the node may have appended it. C fails with `PeerUnreachable`, because it
+was never sent, so its caller can safely try another node. If the node has ended the stream with a
+refusal, such as `PermissionDenied`, C gets that error instead. On a `QueryStream`, A also fails
+with `PeerUnreachable`, because a read has no effect. It gets `NodeStopped` if the node was
+stopping.
+
+Each proposal has a deadline, and the node receives the remaining time. One timer for the whole
+stream fails the late proposals: with `DeadlineExceeded` if they were sent, and with
+`PeerUnreachable` if not.
+
+Invariants:
+
+- A proposal is sent at most once. Only the caller decides on a repetition. If its future is
+  cancelled while it waits in the queue, it is not sent.
+- On a `ProposalStream`, a proposal that was sent, and whose result was lost, never gets an error
+  that means "no effect".
+- Each future ends at its deadline or shortly after it, also if the node never answers.
+- A new proposal fails with `Overloaded` while the unsent ones exceed `Config.max_send_queue_bytes`.
+  A proposal that is too large for one gRPC message fails alone, with `ProposalTooLarge`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import math
+from collections import deque
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+import grpc
+
+from raftify.callers import Caller
+from raftify.concurrency.tasks import settle
+from raftify.config import Config
+from raftify.errors import (
+    DeadlineExceeded,
+    NodeStopped,
+    OutcomeUnknown,
+    Overloaded,
+    PeerUnreachable,
+    ProposalTooLarge,
+    RaftifyError,
+)
+from raftify.errors.reasons import ErrorReason
+from raftify.grpc_fixes.cancellation import end_stream
+from raftify.transport.connection.channel import Dialer, max_payload_bytes
+from raftify.transport.connection.pacing import Pacer, Receipts
+from raftify.transport.connection.rpc_errors import (
+    StreamEnded,
+    describe,
+    final_status,
+    is_being_cancelled,
+    typed_error_in,
+    write,
+)
+from raftify.transport.protocol.handshake import (
+    LIMIT_KEY,
+    Metadata,
+    is_accepted,
+    negotiated_message_bytes,
+)
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.codec import error_from_wire
+
+#: The bytes that a proposal needs in a message beside its data, for its id and its timeout.
+_PER_ITEM_BYTES: Final = 32
+#: The bytes of memory that a waiting proposal needs beside its data, for its tuple and its future.
+_PER_WAITING_BYTES: Final = 512
+#: Minimum seconds between two checks for expired proposals. Each check reads all proposals.
+_SWEEP_INTERVAL: Final = 0.02
+#: Seconds to wait for results that were in transit when the stream ended.
+_DRAIN_SECONDS: Final = 1.0
+#: Seconds to wait after a cancellation until gRPC has ended the call. It needs less than 1 ms.
+CANCEL_SECONDS: Final = 0.005
+
+_Call = grpc.aio.StreamStreamCall[pb.ProposeBatch, pb.ProposeResults | None]
+#: The data of a proposal, its deadline as a time of the event loop, the future of its result, and
+#: further fields for its `ProposeItem`, if it has any.
+_Proposal = tuple[bytes, float, asyncio.Future[bytes], Mapping[str, Any] | None]
+#: The fields of a request that the sender makes itself, and does not forward for a client.
+_OWN_REQUEST: Final = {"is_request": True}
+
+
+def request_fields(caller: Caller | None) -> Mapping[str, Any]:
+    """Return the fields of `ProposeItem` that make it a request; see `NodeApi.request`."""
+    if caller is None:
+        return _OWN_REQUEST
+    name, is_administrator = caller
+    return {**_OWN_REQUEST, "client_name": name, "client_is_administrator": is_administrator}
+
+
+class ProposalStream:
+    """Sends proposals to the node at `address` and resolves their futures."""
+
+    #: The name of the gRPC method.
+    _RPC = "ProposeStream"
+    #: The name of one item and of several items, for error messages.
+    _ITEM, _ITEMS = "proposal", "proposals"
+    #: The error for an item that was sent, and whose result did not arrive.
+    _LOST: type[RaftifyError] = OutcomeUnknown
+    #: The bytes of proposals in one message. A larger proposal is sent alone.
+    _BATCH_BYTES = 1 << 20
+
+    def __init__(self, address: str, config: Config, dialer: Dialer, metadata: Metadata) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._address = address
+        self._config = config
+        self._dialer = dialer
+        #: The gRPC metadata with which the next stream is opened. An open stream is not affected.
+        self.metadata = metadata
+        #: The node's applied index in its latest message of results; see `NodeApi.applied_index`.
+        self.applied_index = 0
+        #: The size of the largest message that both ends accept. The node sends its limit.
+        self._max_bytes = config.max_grpc_message_bytes
+        #: The bytes of the largest proposal by the settings of this end alone.
+        self._own_limit = max_payload_bytes(self._max_bytes)
+        self._last_id = 0
+        self._unsent: deque[_Proposal] = deque()
+        self._unsent_bytes = 0
+        #: The proposals that were written and have no result yet, by their id.
+        self._sent: dict[int, _Proposal] = {}
+        #: Wakes the task when a proposal enters an empty queue, a pause ends, a receipt is due, or
+        #: the stream has ended.
+        self._wake = asyncio.Event()
+        self._task: asyncio.Task[None] | None = None
+        #: The timer that fails expired proposals, and the deadline for which it is set.
+        self._sweep: asyncio.TimerHandle | None = None
+        self._sweep_time = math.inf
+        self._closed = False
+
+    def propose(
+        self, data: bytes, timeout: float, fields: Mapping[str, Any] | None = None
+    ) -> asyncio.Future[bytes]:
+        """Queue a proposal, and return the future of its result. All errors go to the future.
+
+        Args:
+            timeout: seconds until its deadline.
+            fields: further fields of its `ProposeItem`, for example from `request_fields`.
+        """
+        loop, size = self._loop, len(data)
+        future: asyncio.Future[bytes] = loop.create_future()
+        is_full = self._unsent_bytes > self._config.max_send_queue_bytes
+        if self._closed or size > self._own_limit or is_full:
+            future.set_exception(self._rejection(data))
+            return future
+        if not self._unsent:
+            self._wake.set()
+        if self._task is None or self._task.done():
+            self._wake.set()
+            self._task = loop.create_task(self._run(), name=f"raftify-propose-{self._address}")
+        deadline = loop.time() + timeout
+        self._unsent.append((data, deadline, future, fields))
+        self._unsent_bytes += size + _PER_WAITING_BYTES
+        if deadline < self._sweep_time:
+            self._schedule_sweep(deadline)
+        return future
+
+    def _rejection(self, data: bytes) -> RaftifyError:
+        """Return the error for a proposal that does not enter the queue."""
+        if self._closed:
+            return PeerUnreachable(f"the connection to {self._address} was closed by this client")
+        if len(data) > self._own_limit:
+            return self._too_large(data)
+        return Overloaded(
+            f"{self._unsent_bytes} bytes of {self._ITEMS} wait for the node at {self._address}. "
+            "Send fewer at the same time, or increase Config.max_send_queue_bytes "
+            f"({self._config.max_send_queue_bytes})"
+        )
+
+    def _too_large(self, data: bytes) -> ProposalTooLarge:
+        return ProposalTooLarge(
+            f"the {self._ITEM} has {len(data)} bytes and exceeds Config.max_grpc_message_bytes, "
+            f"which is {self._config.max_grpc_message_bytes} here and {self._max_bytes} for the "
+            f"node at {self._address}"
+        )
+
+    async def close(self) -> None:
+        """Close the stream. All pending proposals fail."""
+        self._closed = True
+        # A finished task keeps its frames, and they would keep the connection open.
+        task, self._task = self._task, None
+        if task is not None:
+            await settle(task)
+        why = "was closed by this program"
+        self._fail_sent(
+            self._LOST(
+                f"the connection to {self._address} {why} before the response, for example because "
+                "the node was silent and another one leads now"
+            )
+        )
+        self._fail_unsent(PeerUnreachable(f"the connection to {self._address} {why}"))
+        if self._sweep is not None:
+            self._sweep.cancel()
+            self._sweep = None
+
+    # -- the task ---------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        """Open a stream whenever proposals wait and no stream is open."""
+        while True:
+            await self._wake.wait()
+            if not self._unsent:
+                self._wake.clear()
+                continue
+            try:
+                await self._run_stream()
+            except RaftifyError as error:
+                self._fail_unsent(error)
+            except Exception as error:
+                # A bug ends this task, so nothing would resolve the futures. The next proposal
+                # starts a new task.
+                self._fail_sent(self._LOST(f"sending {self._ITEMS} failed: {error!r}"))
+                self._fail_unsent(PeerUnreachable(f"sending {self._ITEMS} failed: {error!r}"))
+                raise
+
+    async def _run_stream(self) -> None:
+        """Run one stream until it ends.
+
+        Raises:
+            RaftifyError: the error for the proposals that were not sent.
+        """
+        stub = await self._dialer.stub(timeout=self._config.request_timeout)
+        limit = (LIMIT_KEY, str(self._config.max_grpc_message_bytes))
+        call: _Call = getattr(stub, self._RPC)(metadata=(*self.metadata, limit))
+        reading: asyncio.Task[None] | None = None
+        pacer, receipts = Pacer(self._wake.set), Receipts(self._wake.set)
+        # Wait for the node's acceptance as long as the newest proposal can wait. Giving up earlier
+        # does not help with a slow node: the next stream would wait behind its other calls again.
+        patience = self._unsent[-1][1] - self._loop.time() if self._unsent else 0
+        try:
+            async with asyncio.timeout(max(patience, self._config.request_timeout)):
+                answer = await call.initial_metadata()
+            if is_accepted(answer):
+                self._max_bytes = negotiated_message_bytes(
+                    answer, self._config.max_grpc_message_bytes
+                )
+                reading = asyncio.get_running_loop().create_task(
+                    self._read(call, pacer, receipts), name=f"raftify-results-{self._address}"
+                )
+                # Wake `_write` when the stream ends. A callback on the call itself would be a
+                # reference cycle that keeps the connection open.
+                reading.add_done_callback(lambda _: self._wake.set())
+                with suppress(StreamEnded):
+                    await self._write(call, reading, pacer, receipts)
+                # Read the results that have arrived before failing the other proposals.
+                await asyncio.wait((reading,), timeout=_DRAIN_SECONDS)
+                if reading.done():
+                    # `_read` handles the errors of gRPC, so this raises only after a bug.
+                    reading.result()
+            error = await final_status(call)
+        except TimeoutError:
+            raise PeerUnreachable(f"{self._address} did not accept the stream in time") from None
+        finally:
+            pacer.resume()
+            if reading is None:
+                call.cancel()
+            else:
+                await end_stream(call, reading)
+            if is_being_cancelled():
+                # `asyncio.run` may close its event loop right after this task. Without this wait,
+                # gRPC would report the end of the call to the next loop, which logs an exception.
+                await asyncio.sleep(CANCEL_SECONDS)
+            # Forget the limit of the node, because it may restart with other settings.
+            self._max_bytes = self._config.max_grpc_message_bytes
+        self._on_broken(error)
+
+    async def _write(
+        self, call: _Call, reading: asyncio.Task[None], pacer: Pacer, receipts: Receipts
+    ) -> None:
+        """Write batches until the stream ends. `reading` is the task that reads its results."""
+        while not (call.done() or reading.done()):
+            if self._dialer.is_revoked():
+                reason = f"a certificate of the connection to {self._address} was revoked"
+                self._fail_sent(self._LOST(f"{reason} before the response arrived"))
+                raise PeerUnreachable(reason)
+            if self._unsent and not pacer.is_paused:
+                batch = self._take_batch()
+                if batch.items:
+                    batch.receipt = receipts.take()
+                    pacer.on_batch(is_full=bool(self._unsent))
+                    await write(call, batch)
+            elif receipts.is_due:
+                await write(call, pb.ProposeBatch(receipt=receipts.take()))
+            else:
+                self._wake.clear()
+                await self._wake.wait()
+
+    def _take_batch(self) -> pb.ProposeBatch:
+        """Move the next proposals from the queue to `_sent`, and return them as one message.
+
+        Proposals that have expired or are too large for the node fail here, so the message can be
+        empty.
+        """
+        unsent = self._unsent
+        batch = pb.ProposeBatch()
+        limit = max_payload_bytes(self._max_bytes)
+        room = min(self._BATCH_BYTES, limit)
+        add = batch.items.add
+        now = self._loop.time()
+        id_before = self._last_id
+        while unsent:
+            data, deadline, future, fields = proposal = unsent[0]
+            size = len(data)
+            if size > room and self._last_id > id_before:
+                break  # the batch is full; its first proposal may have any size
+            unsent.popleft()
+            self._unsent_bytes -= size + _PER_WAITING_BYTES
+            if future.done():
+                continue  # it was cancelled, or has expired
+            if deadline <= now:
+                future.set_exception(self._not_sent_in_time())
+            elif size > limit:
+                future.set_exception(self._too_large(data))
+            else:
+                room -= size + _PER_ITEM_BYTES
+                self._last_id = request_id = self._last_id + 1
+                self._sent[request_id] = proposal
+                # Round up, because 0 would select the node's default. The field has 32 bits.
+                timeout_ms = min(int((deadline - now) * 1000) + 1, 0xFFFFFFFF)
+                if fields is None:
+                    add(request_id=request_id, data=data, timeout_ms=timeout_ms)
+                else:
+                    add(request_id=request_id, data=data, timeout_ms=timeout_ms, **fields)
+        return batch
+
+    async def _read(self, call: _Call, pacer: Pacer, receipts: Receipts) -> None:
+        """Resolve futures until the stream ends."""
+        # `call.read` would drop received results as soon as a write has failed.
+        with suppress(grpc.aio.AioRpcError):
+            async for results in call:
+                if results is None:  # gRPC could not decode the message
+                    self._fail_sent(self._LOST(f"the response of {self._address} cannot be read"))
+                    call.cancel()
+                    return
+                self.applied_index = results.applied_index
+                pacer.on_receipt(results.receipt)
+                if results.results:
+                    receipts.on_batch()
+                for result in results.results:
+                    proposal = self._sent.pop(result.request_id, None)
+                    if proposal is None:
+                        continue  # its deadline has passed
+                    future = proposal[2]
+                    if future.done():
+                        continue
+                    if result.HasField("error"):
+                        future.set_exception(error_from_wire(result.error))
+                    else:
+                        future.set_result(result.result)
+
+    # -- failures ---------------------------------------------------------------------------
+
+    def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
+        """Fail the sent proposals after the end of the stream.
+
+        Raises:
+            RaftifyError: always. It is the error for the proposals that were not sent.
+        """
+        how = describe(error) if error is not None else "the node closed it"
+        stream = f"the {self._ITEM} stream to {self._address}"
+        self._fail_sent(self._LOST(f"{stream} failed before the response arrived ({how})"))
+        typed = typed_error_in(error) if error is not None else None
+        if typed is None or isinstance(typed, NodeStopped):
+            # The waiting proposals had no effect, so their callers can try another node.
+            raise PeerUnreachable(f"{stream} failed before this {self._ITEM} ({how})")
+        raise typed
+
+    def _fail_sent(self, error: RaftifyError) -> None:
+        sent, self._sent = self._sent, {}
+        _fail(sent.values(), error)
+
+    def _fail_unsent(self, error: RaftifyError) -> None:
+        unsent, self._unsent = self._unsent, deque()
+        self._unsent_bytes = 0
+        _fail(unsent, error)
+
+    # -- deadlines --------------------------------------------------------------------------
+
+    def _schedule_sweep(self, deadline: float) -> None:
+        """Set the timer for `deadline`, but at least `_SWEEP_INTERVAL` into the future."""
+        if self._sweep is not None:
+            self._sweep.cancel()
+        self._sweep_time = deadline
+        earliest = self._loop.time() + _SWEEP_INTERVAL
+        self._sweep = self._loop.call_at(max(deadline, earliest), self._expire)
+
+    def _expire(self) -> None:
+        """Fail the proposals whose deadline has passed, and set the timer for the next one."""
+        self._sweep = None
+        self._sweep_time = math.inf
+        now = self._loop.time()
+        late = [i for i, (_, deadline, _, _) in self._sent.items() if deadline <= now]
+        _fail(
+            map(self._sent.pop, late),
+            DeadlineExceeded(
+                f"{self._address} did not respond to a {self._ITEM} before its deadline"
+            ),
+        )
+        deadlines = [deadline for _, deadline, _, _ in self._sent.values()]
+        # Expired proposals stay in the queue. `_take_batch` skips them.
+        for _, deadline, future, _ in self._unsent:
+            if deadline > now:
+                deadlines.append(deadline)
+            elif not future.done():
+                future.set_exception(self._not_sent_in_time())
+        if deadlines:
+            self._schedule_sweep(min(deadlines))
+
+    def _not_sent_in_time(self) -> PeerUnreachable:
+        return PeerUnreachable(
+            f"a {self._ITEM} to {self._address} was not sent before its deadline"
+        )
+
+
+class QueryStream(ProposalStream):
+    """Sends queries and requests for a read index to one node, and resolves their futures.
+
+    A read has no effect. So a lost result is `PeerUnreachable`, and the caller can repeat the read.
+    Its reason `RESPONSE_LOST` says that the node may have received the read.
+    """
+
+    _RPC = "QueryStream"
+    _ITEM, _ITEMS = "query", "queries"
+    _LOST = PeerUnreachable
+
+    def _fail_sent(self, error: RaftifyError) -> None:
+        if isinstance(error, PeerUnreachable):
+            error._with_reason(ErrorReason.RESPONSE_LOST)
+        super()._fail_sent(error)
+
+    def _on_broken(self, error: grpc.aio.AioRpcError | None) -> None:
+        if error is not None and isinstance(typed := typed_error_in(error), NodeStopped):
+            # With this error, a client avoids the stopping node for its next reads.
+            self._fail_sent(typed)
+        super()._on_broken(error)
+
+
+def _fail(proposals: Iterable[_Proposal], error: RaftifyError) -> None:
+    """Fail each unfinished future with a copy of `error`.
+
+    A shared exception would collect the tracebacks of all callers that await one of the futures.
+    """
+    for _, _, future, _ in proposals:
+        if not future.done():
+            future.set_exception(copy.copy(error))

@@ -1,0 +1,461 @@
+"""PeerStream: sends the messages of Raft to one peer, on one long-lived gRPC stream.
+
+The Raft loop must never wait for a slow or absent peer, and such a peer must not fill the memory of
+this node. So `send` only puts a message into a bounded `SendQueue`. One task for each peer
+connects, sends the handshake, and then writes the waiting messages in batches. A batch that exceeds
+the size of a gRPC message is written in pieces. Snapshots do not use this stream; see
+`snapshot_sender.py`. While the peer reads slowly, the task pauses between two batches
+(`connection/pacing.py`). Each batch has the receipt for the peer's stream to this node.
+
+Raft repeats what gets lost. So `send` drops a message if the queue is full, or if the message alone
+is too large. The stream then reports the peer as unreachable, at most four times a second. A leader
+reacts with one append at a time, until the peer answers.
+
+Example: the leader queues three appends for node 2 while the previous write is still running. The
+task sends all three in one batch. Then node 2 stops, and the stream ends. `ReconnectPolicy` decides
+how long the task pauses, whether the queue is cleared, and what is logged and reported. When node 2
+returns and connects to this node, `on_contact` shortens the current pause.
+
+The peer checks the handshake that opened the stream. If the handshake of this node changes, for
+example because it has learned the UID of its cluster, the task ends the stream before its next
+batch, and opens a new one. It does the same if the peer's certificate was revoked. `close` gives a
+connected stream time to send its queue.
+
+Invariants:
+
+- Messages are written in the order of `send`, each at most once. A lost batch is not sent again.
+- Messages are written only after the peer has accepted the handshake.
+- Until `close`, the task connects again after each failure, also after an unexpected exception in
+  an attempt.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import deque
+from contextlib import suppress
+from typing import Final
+
+import grpc
+
+from raftify.concurrency.tasks import settle
+from raftify.config import Config
+from raftify.core.types import Message
+from raftify.errors import (
+    CertificateRejected,
+    PeerRejected,
+    PermissionDenied,
+    TransportError,
+)
+from raftify.peers import node_label
+from raftify.transport.connection.channel import (
+    Dialer,
+    max_payload_bytes,
+    max_reassembled_bytes,
+)
+from raftify.transport.connection.pacing import Pacer, Receipts
+from raftify.transport.connection.rpc_errors import (
+    StreamEnded,
+    describe,
+    final_status,
+    finish_writing,
+    is_tls_failure,
+    typed_error_in,
+    write,
+)
+from raftify.transport.interface import PeerApi
+from raftify.transport.outgoing.reconnect_policy import (
+    REPEAT_INTERVAL,
+    Pause,
+    Reaction,
+    ReconnectPolicy,
+)
+from raftify.transport.protocol.handshake import (
+    is_accepted,
+    negotiated_message_bytes,
+    peer_metadata,
+)
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.framing import message_size, pack_batch, split
+
+#: A `SendQueue` holds at most `max_bytes // _BYTES_PER_MESSAGE` messages, however small they are.
+#: That is 4,096 messages with the default of `Config.max_send_queue_bytes`.
+_BYTES_PER_MESSAGE: Final = 16 << 10
+
+
+class SendQueue:
+    """The messages that wait for one peer, oldest first. No method waits.
+
+    Args:
+        max_bytes: limit for the total size. An empty queue accepts a message of any size. The
+            number of messages is limited in proportion, because a small message needs more memory
+            than its size, and old heartbeats only delay the new ones.
+    """
+
+    def __init__(self, max_bytes: int) -> None:
+        #: Each new message sets it. `PeerStream` also sets it to wake its task for other reasons.
+        self.filled = asyncio.Event()
+        self._max_bytes = max_bytes
+        self._max_messages = max_bytes // _BYTES_PER_MESSAGE
+        #: Each message with its size in bytes.
+        self._waiting: deque[tuple[Message, int]] = deque()
+        self._bytes = 0
+
+    def __len__(self) -> int:
+        return len(self._waiting)
+
+    def put(self, message: Message, size: int) -> bool:
+        """Add `message`, which has `size` bytes; return False if the queue is full."""
+        if self._waiting and (
+            len(self._waiting) >= self._max_messages or self._bytes + size > self._max_bytes
+        ):
+            return False
+        self._waiting.append((message, size))
+        self._bytes += size
+        self.filled.set()
+        return True
+
+    def take(self, max_bytes: int) -> list[Message]:
+        """Remove and return the next messages, up to `max_bytes` in total.
+
+        The first message is returned even if it is larger, because it could never be sent
+        otherwise.
+        """
+        taken: list[Message] = []
+        waiting, room = self._waiting, max_bytes
+        while waiting:
+            message, size = waiting[0]
+            if taken and size > room:
+                break
+            waiting.popleft()
+            room -= size
+            self._bytes -= size
+            taken.append(message)
+        if not waiting:
+            self.filled.clear()
+        return taken
+
+    def clear(self) -> None:
+        self._waiting.clear()
+        self._bytes = 0
+        self.filled.clear()
+
+
+#: The largest batch of messages, in bytes. The size is a compromise. On the client port of a peer,
+#: the small HTTP/2 window lets only about one large batch pass in each round trip, so a smaller
+#: size would lower the rate to a distant member. With a larger size, the encoding of a batch would
+#: block the event loop for longer.
+_BATCH_BYTES: Final = 2 << 20
+_MIN_BATCH_BYTES: Final = 64 << 10
+#: The pause after a stream that this node has ended on purpose.
+_NO_DELAY: Final = (0.0, 0.0)
+
+#: The status codes which mean that the peer or the network is down. Any other code is an error
+#: response of a running peer.
+UNREACHABLE_CODES: Final = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED)
+
+_Call = grpc.aio.StreamUnaryCall[bytes, pb.Empty | None]
+
+
+class PeerStream:
+    """Sends messages to one peer in order.
+
+    `send` also queues while the peer is unreachable. `ReconnectPolicy` decides after each failed
+    attempt whether the queue is cleared.
+
+    Create it in the running event loop: it connects at once, before there is a message. `close`
+    stops it.
+
+    Args:
+        source: the random source for the pauses between connection attempts.
+    """
+
+    def __init__(
+        self,
+        *,
+        peer_id: int,
+        address: str,
+        config: Config,
+        service: PeerApi,
+        source: random.Random,
+        logger: logging.Logger,
+    ) -> None:
+        self.address = address
+        self._peer_id = peer_id
+        #: The handshake with which the current or last stream was opened.
+        self._handshake = service.handshake(peer_id)
+        self._name = node_label(peer_id, self._handshake.to_name, address)
+        self._config = config
+        self._dialer = Dialer(address, config, name=self._handshake.to_name)
+        self._service = service
+        self._latencies = service.latencies
+        #: The one waiting message whose time until its write is measured, and when it was queued.
+        self._timed: tuple[Message, float] | None = None
+        self._source = source
+        self._logger = logger
+        self._loop = asyncio.get_running_loop()
+        self._queue = SendQueue(config.max_send_queue_bytes)
+        # A pause also holds heartbeats. It must cause no election if only the receipts are late.
+        self._pacer = Pacer(self._queue.filled.set, max_pause=config.election_timeout / 2)
+        self._receipts = Receipts(self._queue.filled.set)
+        #: The size of the largest gRPC message that both ends accept. The peer sends its limit.
+        self._max_bytes = config.max_grpc_message_bytes
+        self._closing = False
+        #: True if the peer has ever accepted a stream. It selects the wording of the log.
+        self._was_connected = False
+        self._last_attempt_failed_in_tls = False
+        self._policy = ReconnectPolicy()
+        #: Set if the peer has connected to this node since the last attempt began.
+        self._contacted = asyncio.Event()
+        self._too_large_logged_at: float | None = None
+        self._task = self._loop.create_task(self._run(), name=f"raftify-peer-{peer_id}")
+
+    # -- called by the transport ------------------------------------------------------------
+
+    def send(self, message: Message) -> None:
+        """Queue `message`, or drop it and report the peer as unreachable.
+
+        A message is dropped if it is too large, if the queue is full, or after `close`.
+        `ReconnectPolicy` limits the rate of the reports.
+        """
+        size = message_size(message)
+        if size > max_reassembled_bytes(self._config):
+            self._on_too_large(message, size)
+            self._on_dropped()
+        elif self._closing or not self._queue.put(message, size):
+            self._on_dropped()
+        elif self._latencies.is_on and self._timed is None:
+            self._timed = (message, self._loop.time())
+
+    def on_contact(self) -> None:
+        """Shorten the pause before the next attempt: the peer has just connected to this node."""
+        self._contacted.set()
+
+    def on_read(self, batches: int, receipt: int) -> None:
+        """Record that this node has read `batches` from the peer, and the peer `receipt`."""
+        self._receipts.on_read(batches)
+        self._pacer.on_receipt(receipt)
+
+    async def close(self, *, grace: float) -> None:
+        """Send the queued messages for at most `grace` seconds, then stop.
+
+        If the connection is known to be lost, the call does not wait.
+        """
+        self._closing = True
+        self._queue.filled.set()
+        if self._policy.is_connected and grace > 0:
+            await asyncio.wait([self._task], timeout=grace)
+        await settle(self._task)
+
+    # -- the task ---------------------------------------------------------------------------
+
+    async def _run(self) -> None:
+        """Connect, send and pause, again and again until `close`."""
+        name = self._handshake.to_name
+        try:
+            while not self._closing:
+                self._contacted.clear()
+                # With TLS, the dialer checks the machine name of the peer. A joining node learns
+                # that name late, and then needs a new dialer.
+                if name != (known := self._service.handshake(self._peer_id).to_name):
+                    await self._dialer.close()
+                    name, self._dialer = known, Dialer(self.address, self._config, name=known)
+                try:
+                    pause = await self._connect_and_send()
+                except Exception:
+                    # A bug in one stream must not stop the node's communication with this peer.
+                    self._logger.exception("sending to %s failed, reconnecting", self._name)
+                    pause = self._on_connection_lost("internal error")
+                if not self._closing:
+                    await self._pause(*pause)
+        finally:
+            await self._dialer.close()
+
+    async def _pause(self, shortest: float, longest: float) -> None:
+        """Wait for a random time, but only for `shortest` if the peer connects to this node."""
+        delay = self._source.uniform(shortest, longest)
+        await asyncio.sleep(shortest)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(delay - shortest):
+                await self._contacted.wait()
+
+    async def _connect_and_send(self) -> Pause:
+        """Connect, and run one stream; return the pause before the next attempt."""
+        is_repeated, self._last_attempt_failed_in_tls = self._last_attempt_failed_in_tls, False
+        try:
+            await self._dialer.renew_certificates()
+            stub = await self._dialer.stub(timeout=self._config.request_timeout)
+        except TransportError as error:
+            self._last_attempt_failed_in_tls = is_tls_failure(error)
+            # A peer that refuses our certificate only closes the connection during the handshake.
+            # A stopping peer can do the same, but only once. So the second time is a TLS failure.
+            if isinstance(error, CertificateRejected) or (is_repeated and is_tls_failure(error)):
+                return self._on_tls_failure(error)
+            return self._on_connection_lost(str(error))
+        self._handshake = self._service.handshake(self._peer_id)
+        return await self._run_stream(stub.Messages(metadata=peer_metadata(self._handshake)))
+
+    async def _run_stream(self, call: _Call) -> Pause:
+        """Run one stream until it ends; return the pause before the next attempt."""
+        # This task wakes `_send_batches` when the call ends. A callback on the call itself would be
+        # a reference cycle that keeps the connection open.
+        ending = self._loop.create_task(final_status(call), name=f"raftify-end-{self._peer_id}")
+        ending.add_done_callback(lambda _: self._queue.filled.set())
+        try:
+            if await self._accepted(call):
+                self._on_connected()
+                await self._send_batches(call)
+                if (self._closing or self._needs_new_handshake()) and not call.done():
+                    # End the stream in order, so that the peer receives all written batches.
+                    await finish_writing(call)
+                    async with asyncio.timeout(self._config.request_timeout):
+                        await asyncio.shield(ending)
+            error = await ending
+        except StreamEnded:
+            # The batch that was being written is lost. Raft repeats what the peer still needs.
+            error = await ending
+        except TimeoutError:
+            call.cancel()
+            error = await ending
+        finally:
+            self._pacer.reset()
+            call.cancel()
+            await settle(ending)
+        return self._on_end(error)
+
+    async def _accepted(self, call: _Call) -> bool:
+        """Wait for the answer to the handshake; return True if the peer has accepted it."""
+        async with asyncio.timeout(self._config.request_timeout):
+            answer = await call.initial_metadata()
+        if not is_accepted(answer):
+            return False
+        self._max_bytes = negotiated_message_bytes(answer, self._config.max_grpc_message_bytes)
+        return True
+
+    async def _send_batches(self, call: _Call) -> None:
+        """Write batches until the call ends, the handshake is outdated, or `close` is complete."""
+        queue = self._queue
+        pacer = self._pacer
+        receipts = self._receipts
+        message_bytes = max_payload_bytes(self._max_bytes)
+        # The peer hears nothing until a batch is complete. So a slow link needs smaller ones.
+        wanted = max(2 * self._config.raft_config.max_size_per_msg, _MIN_BATCH_BYTES)
+        batch_bytes = min(wanted, _BATCH_BYTES, message_bytes)
+        while True:
+            # A due receipt needs a write anyway, so it also takes the messages of a pause along.
+            while not (receipts.is_due or self._closing or call.done()):
+                if queue and not pacer.is_paused:
+                    break
+                queue.filled.clear()
+                await queue.filled.wait()
+            if call.done() or self._needs_new_handshake() or (self._closing and not queue):
+                return
+            if batch := queue.take(batch_bytes):
+                pacer.on_batch(is_full=bool(queue))
+            # The latency of one message at a time is measured, from `send` to the end of its
+            # write. If that message was lost when the queue was cleared, no batch contains it.
+            # So the batch that empties the queue also ends the measurement.
+            start = None
+            if (timed := self._timed) and (not queue or id(timed[0]) in map(id, batch)):
+                start = timed[1]
+                self._timed = None
+            for part in split(pack_batch(batch, receipts.take()), message_bytes):
+                await write(call, part)
+            if start is not None:
+                self._latencies.send.observe_since(start)
+
+    def _needs_new_handshake(self) -> bool:
+        """Return True if the stream must be opened again, so that both ends repeat their checks.
+
+        A joining node learns the cluster UID and the store ids while its stream is open. After the
+        feature level was raised, a peer of an older release must reject this node. A revoked
+        certificate also ends the stream.
+        """
+        current = self._service.handshake(self._peer_id)
+        if current is not self._handshake and current != self._handshake:
+            return True
+        self._handshake = current  # an equal object: the next check needs only `is`
+        return self._dialer.is_revoked()
+
+    # -- events -----------------------------------------------------------------------------
+
+    def _on_too_large(self, message: Message, size: int) -> None:
+        """Log a message that can never be sent. Raft repeats it, so log only once a minute."""
+        now = self._loop.time()
+        if self._too_large_logged_at is None or now > self._too_large_logged_at + REPEAT_INTERVAL:
+            self._too_large_logged_at = now
+            self._logger.error(
+                "dropped a %s message of %d bytes for %s: it exceeds Config.max_send_queue_bytes "
+                "(%d) and Config.max_grpc_message_bytes (%d); increase one of them on all nodes",
+                message.msg_type.name,
+                size,
+                self._name,
+                self._config.max_send_queue_bytes,
+                self._config.max_grpc_message_bytes,
+            )
+
+    def _on_dropped(self) -> None:
+        """Report a message that `send` has dropped."""
+        if self._policy.may_report_unreachable(self._loop.time()):
+            self._service.report_unreachable(self._peer_id, is_connected=self._policy.is_connected)
+
+    def _on_connected(self) -> None:
+        # While stream errors repeat, each attempt connects and soon fails again. A stream that is
+        # reopened for a new handshake is no news for an operator either.
+        is_reopened = self._was_connected and self._policy.is_connected
+        level = logging.DEBUG if self._policy.has_stream_errors or is_reopened else logging.INFO
+        self._logger.log(level, "connected to %s", self._name)
+        self._was_connected = True
+        self._timed = None
+        self._policy.on_connected()
+
+    def _on_end(self, error: grpc.aio.AioRpcError | None) -> Pause:
+        """React to the end of a stream. `error` is None if the peer has ended it normally."""
+        if self._closing or (error is None and self._needs_new_handshake()):
+            return _NO_DELAY
+        if error is None:
+            return self._on_connection_lost("it closed the stream")
+        typed = typed_error_in(error)
+        if isinstance(typed, PeerRejected | PermissionDenied):
+            reaction = self._policy.on_refused(typed, self._loop.time())
+            if reaction.log:
+                self._log_lost_connection(str(typed), logging.DEBUG)
+            return self._carry_out(reaction)
+        if error.code() in UNREACHABLE_CODES:
+            return self._on_connection_lost(describe(error))
+        reaction = self._policy.on_stream_error(describe(error), self._loop.time())
+        if reaction.log:
+            self._logger.warning("%s closed the message stream: %s", self._name, describe(error))
+        return self._carry_out(reaction)
+
+    def _on_tls_failure(self, error: TransportError) -> Pause:
+        reaction = self._policy.on_tls_failure(str(error), self._loop.time())
+        if reaction.log:
+            self._logger.warning("TLS connection to %s failed: %s", self._name, str(error))
+        return self._carry_out(reaction)
+
+    def _on_connection_lost(self, reason: str) -> Pause:
+        reaction = self._policy.on_connection_lost(self._loop.time())
+        if reaction.log:
+            self._log_lost_connection(reason, logging.INFO)
+        return self._carry_out(reaction)
+
+    def _log_lost_connection(self, reason: str, level: int) -> None:
+        event = "lost connection to" if self._was_connected else "cannot connect yet to"
+        self._logger.log(level, "%s %s: %s", event, self._name, reason)
+
+    def _carry_out(self, reaction: Reaction) -> Pause:
+        carry_out(reaction, self._queue, self._service, self._peer_id)
+        return reaction.pause
+
+
+def carry_out(reaction: Reaction, queue: SendQueue, service: PeerApi, peer_id: int) -> None:
+    """Clear `queue` and report to the node, as `reaction` demands. The caller logs and pauses."""
+    if reaction.clear_queue:
+        queue.clear()
+    if reaction.rejection is not None:
+        service.report_rejected(peer_id, reaction.rejection)
+    if reaction.report_unreachable:
+        service.report_unreachable(peer_id)

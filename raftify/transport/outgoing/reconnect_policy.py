@@ -1,0 +1,189 @@
+"""ReconnectPolicy: decides how the sender of Raft messages reacts to a failure of its stream.
+
+A node must reach a returning peer before that peer starts an election. It must not flood an absent
+peer with connection attempts, or the log with equal errors. The policy has these rules, without
+I/O and without a clock, so that `PeerStream` and the simulation run the same code. The stream
+passes each failure with the current time, and carries out the `Reaction` that it gets back.
+
+Example: node 2 stops at 10.0 s. The stream to node 2 calls `on_connection_lost`, logs one line,
+and tries again after a random pause. The upper limit of the pause is 0.2 s, then 0.4 s, and from
+then on 0.5 s. Until 11.0 s the queue keeps its messages, because node 2 may only be restarting.
+Each later failure clears the queue. When node 2 accepts a stream, the limit returns to 0.2 s.
+
+A rejection of the handshake (PeerRejected) or a TLS failure usually needs an operator. It clears
+the queue at once, and the next attempt follows after about one second. PermissionDenied is
+different, because it is normal while this node joins. It counts as a lost connection, and is
+reported as a rejection only after the failures have lasted for a second.
+
+A peer that answers that it is stopping also counts as a lost connection. Any other error response
+is a *stream error*, and also clears the queue. The first gets a pause of at most 0.2 s, because its
+cause may be a single damaged batch. Another within 5 s gets about one second.
+
+Invariants:
+
+- Each failure leads to another attempt. The policy never gives up a peer.
+- The peer is reported as unreachable at most four times a second.
+- Each PeerRejected is reported to the node, also if it repeats. The node may be able to verify or
+  to count a rejection only later, and it limits its log lines itself.
+- A TLS failure or stream error that repeats unchanged is logged once a minute. A different one is
+  logged at once.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from typing import Final
+
+from raftify.errors import PeerRejected, PermissionDenied, RaftifyError
+
+#: The shortest and the longest pause before a connection attempt, in seconds. The stream draws a
+#: random pause between them. If the peer connects to this node, the shortest pause is sufficient.
+Pause = tuple[float, float]
+
+#: The pause after the first failure.
+_RETRY: Final = (0.05, 0.2)
+#: The pause after a rejection, a TLS failure or repeated stream errors.
+_RETRY_REJECTED: Final = (0.8, 1.2)
+#: The longest pause while the peer is down, in seconds. It is half of the default election timeout:
+#: after a network failure, a follower must receive a message before it campaigns.
+_MAX_RETRY: Final = 0.5
+#: A stream error counts as repeated if the previous one is less than these seconds old. A single
+#: error gets the short pause, because a follower campaigns after an election timeout without
+#: messages, by default one second.
+_ERROR_INTERVAL: Final = 5.0
+#: Seconds for which the queue is kept after the connection was lost: the peer may be restarting.
+_KEEP_QUEUE_SECONDS: Final = 1.0
+#: Minimum seconds between two reports that the peer is unreachable. Raft needs only the first.
+_REPORT_INTERVAL: Final = 0.25
+#: Seconds after which an unchanged error is logged again.
+REPEAT_INTERVAL: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class Reaction:
+    """The steps that a stream takes after a failure."""
+
+    #: The pause before the next connection attempt.
+    pause: Pause
+    #: Drop the waiting messages. Raft sends again what the peer still needs.
+    clear_queue: bool
+    #: Call `PeerApi.report_unreachable`.
+    report_unreachable: bool
+    #: Write the failure to the log. False if an earlier line has said the same.
+    log: bool = False
+    #: The error for `PeerApi.report_rejected`; None if there is nothing to report.
+    rejection: RaftifyError | None = None
+
+
+class ReconnectPolicy:
+    """The state of the connection to one peer. Each `now` is a time of one monotonic clock."""
+
+    def __init__(self) -> None:
+        #: The time of the first failure since the peer last accepted a stream.
+        self._lost_since: float | None = None
+        #: The pause after the next lost connection. Its upper end doubles with each failure.
+        self._retry = _RETRY
+        self._unreachable_reported_at = -_REPORT_INTERVAL
+        self._stream_error_at = -_ERROR_INTERVAL
+        #: Is reset by an accepted stream, so that the next TLS failure is logged at once.
+        self._tls_failures = _RepeatFilter()
+        #: Is not reset by an accepted stream, because each repeated stream error follows one.
+        self._stream_errors = _RepeatFilter()
+
+    @property
+    def is_connected(self) -> bool:
+        """False from a failure until the peer accepts a stream. True before the first attempt."""
+        return self._lost_since is None
+
+    @property
+    def has_stream_errors(self) -> bool:
+        """True after a stream error, until a working connection is lost for another reason."""
+        return self._stream_errors.has_error
+
+    def on_connected(self) -> None:
+        """Record that the peer has accepted a stream."""
+        self._lost_since = None
+        self._retry = _RETRY
+        self._tls_failures.reset()
+
+    def on_connection_lost(self, now: float) -> Reaction:
+        """React to a peer that cannot be reached, or that has closed the stream or is stopping."""
+        is_first_failure = self.is_connected
+        if is_first_failure:
+            self._lost_since = now
+            self._stream_errors.reset()
+        shortest, longest = pause = self._retry
+        self._retry = (shortest, min(2 * longest, _MAX_RETRY))
+        return Reaction(
+            pause,
+            clear_queue=self._is_lost_for_long(now),
+            report_unreachable=self.may_report_unreachable(now),
+            log=is_first_failure,
+        )
+
+    def on_refused(self, error: PeerRejected | PermissionDenied, now: float) -> Reaction:
+        """React to a peer that does not accept this node.
+
+        PermissionDenied is normal while this node joins, until the peer has the new membership. So
+        it counts as a lost connection, and is reported only if the failures last for a second.
+        """
+        if isinstance(error, PeerRejected):
+            return replace(self._drop_messages(_RETRY_REJECTED, now), rejection=error)
+        reaction = self.on_connection_lost(now)
+        return replace(reaction, rejection=error) if self._is_lost_for_long(now) else reaction
+
+    def on_tls_failure(self, reason: str, now: float) -> Reaction:
+        """React to a failed TLS handshake."""
+        reaction = self._drop_messages(_RETRY_REJECTED, now)
+        return replace(reaction, log=self._tls_failures.is_due(reason, now))
+
+    def on_stream_error(self, reason: str, now: float) -> Reaction:
+        """React to an error response of the peer: damaged data, different settings, or a bug."""
+        is_repeated = now - self._stream_error_at < _ERROR_INTERVAL
+        self._stream_error_at = now
+        reaction = self._drop_messages(_RETRY_REJECTED if is_repeated else _RETRY, now)
+        return replace(reaction, log=self._stream_errors.is_due(reason, now))
+
+    def may_report_unreachable(self, now: float) -> bool:
+        """Return True if the loss of messages is to be reported now, and count that report.
+
+        A stream calls this method itself when it drops a message without a failure of the
+        connection, for example because its queue is full.
+        """
+        if now - self._unreachable_reported_at < _REPORT_INTERVAL:
+            return False
+        self._unreachable_reported_at = now
+        return True
+
+    def _drop_messages(self, pause: Pause, now: float) -> Reaction:
+        """Return the reaction to a failure after which the waiting messages are of no use."""
+        if self._lost_since is None:
+            self._lost_since = now
+        is_due = self.may_report_unreachable(now)
+        return Reaction(pause, clear_queue=True, report_unreachable=is_due)
+
+    def _is_lost_for_long(self, now: float) -> bool:
+        return self._lost_since is not None and now - self._lost_since > _KEEP_QUEUE_SECONDS
+
+
+class _RepeatFilter:
+    """Passes an error if it differs from the previous one, or after `REPEAT_INTERVAL`."""
+
+    def __init__(self) -> None:
+        self._description: str | None = None
+        self._repeat_after = 0.0
+
+    @property
+    def has_error(self) -> bool:
+        return self._description is not None
+
+    def is_due(self, description: str, now: float) -> bool:
+        """Return True if the error is to be logged now, and remember it."""
+        if description == self._description and now <= self._repeat_after:
+            return False
+        self._description = description
+        self._repeat_after = now + REPEAT_INTERVAL
+        return True
+
+    def reset(self) -> None:
+        self._description = None

@@ -1,0 +1,404 @@
+"""The caller's side of the RPCs: a node at a network address, with the methods of `NodeApi`.
+
+Clients, joining nodes and members that forward calls all use a remote node as they would use the
+local one. Two classes share this work:
+
+- `RpcClient` converts the arguments of each unary call to a protobuf request, and the response
+  back. It does no I/O, so the simulation uses it, too.
+- `GrpcRemoteNode` sends the requests over one gRPC channel, which connects on first use. Its
+  metadata names the intended cluster and node, if they are known, so that a wrong node rejects the
+  call.
+
+Frequent calls travel on the streams of `call_streams`: proposals, requests for a `Service`,
+queries, and the read index if the caller is a node. All other methods are unary calls.
+
+Example: `change_config` sends a `ChangeConfigRequest`. If no connection can be made, it raises
+`PeerUnreachable`, or `CertificateRejected` for a failure of TLS. The caller then knows that nothing
+has changed. If the connection breaks during the call, it raises `OutcomeUnknown`, because the node
+may have proposed the change. For `get_peers`, which changes nothing, a broken connection raises
+`PeerUnreachable`.
+
+Invariants:
+
+- Each method sends its request at most once, and to this one node. That node may forward the
+  request to the leader. Repetitions and the search for the leader are the work of the caller.
+- A `GrpcRemoteNode` serves one running event loop at a time, and connects again in each new loop.
+  It raises ConfigError if its previous loop still runs, or if the process was forked while gRPC was
+  in use.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+import grpc
+
+from raftify.callers import Caller
+from raftify.concurrency.event_loop import keep_timers_running
+from raftify.concurrency.tasks import Deadline
+from raftify.config import Config
+from raftify.core.types import ConfChangeV2, Message
+from raftify.errors import (
+    ConfigError,
+    MalformedMessage,
+    OutcomeUnknown,
+    PeerUnreachable,
+    RaftifyError,
+)
+from raftify.grpc_fixes.grpc_forks import check_process
+from raftify.peers import (
+    ClusterJoinTicket,
+    ClusterView,
+    DiscoveryAnswer,
+    Membership,
+    Peer,
+    Peers,
+    ReservedId,
+)
+from raftify.transport.connection.channel import Dialer, call_timeout
+from raftify.transport.connection.rpc_errors import error_of_call, is_being_cancelled
+from raftify.transport.interface import Handshake
+from raftify.transport.outgoing.call_streams import (
+    CANCEL_SECONDS,
+    ProposalStream,
+    QueryStream,
+    request_fields,
+)
+from raftify.transport.protocol import rpcs
+from raftify.transport.protocol.handshake import caller_metadata
+from raftify.transport.protocol.rpcs import A, Q, Rpc
+from raftify.wire import codec
+from raftify.wire import eraftpb_pb2 as epb
+from raftify.wire import raft_service_pb2 as pb
+from raftify.wire.records import (
+    BackupChunk,
+    StreamPart,
+    initial_peers_to_wire,
+    membership_from_wire,
+    peer_from_wire,
+    peer_to_wire,
+)
+from raftify.wire.report import NodeReport, decode_report
+
+#: Limits for the response to Discover, in bytes and in nodes. The response is not trusted: any
+#: caller can name an address, and this node then sends Discover to that address.
+_MAX_ANSWER_BYTES: Final = 2 << 20
+_MAX_ANSWER_NODES: Final = 2048
+
+
+class RpcClient(ABC):
+    """Implements `NodeApi` for a remote node. Subclasses provide the rest of `RemoteNode`."""
+
+    @abstractmethod
+    async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
+        """Send one request; return the response.
+
+        Raises:
+            PeerUnreachable: the request was not sent, or it was sent and changes nothing.
+            OutcomeUnknown: the request may have been sent, and no readable response arrived.
+            MalformedMessage: the response cannot be read, and the call changes nothing.
+            RaftifyError: the error that the node returned.
+        """
+
+    async def _call(self, rpc: Rpc[Q, A], request: Q, *, timeout: float) -> A:
+        """Like `_send`, but also write `timeout` into the request, if it has a field for it."""
+        if hasattr(request, "timeout_ms"):
+            # At least 1, because 0 would select the node's default. The field has 32 bits.
+            request.timeout_ms = max(1, min(int(timeout * 1000), 0xFFFFFFFF))
+        return await self._send(rpc, request, timeout)
+
+    def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> Awaitable[bytes]:
+        return self._query(pb.QueryRequest(data=data, stale=stale, local=local), timeout)
+
+    async def _query(self, request: pb.QueryRequest, timeout: float) -> bytes:
+        return (await self._call(rpcs.QUERY, request, timeout=timeout)).result
+
+    async def read_stream(self, stream_id: str, data: bytes, *, timeout: float) -> StreamPart:
+        request = pb.ReadStreamRequest(stream_id=stream_id, data=data)
+        part = await self._call(rpcs.READ_STREAM, request, timeout=timeout)
+        return StreamPart(part.stream_id, part.message if part.HasField("message") else None)
+
+    async def read_index(self, *, timeout: float) -> int:
+        return (await self._call(rpcs.READ_INDEX, pb.ReadIndexRequest(), timeout=timeout)).index
+
+    async def change_config(
+        self, change: ConfChangeV2, *, timeout: float, force: bool = False, if_index: int = 0
+    ) -> Membership:
+        request = pb.ChangeConfigRequest(
+            change=codec.conf_change_to_wire(change), force=force, if_index=if_index
+        )
+        response = await self._call(rpcs.CHANGE_CONFIG, request, timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def leave_joint(self, *, timeout: float) -> Membership:
+        response = await self._call(rpcs.LEAVE_JOINT, pb.Empty(), timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def raise_feature_level(self, *, timeout: float) -> Membership:
+        response = await self._call(rpcs.RAISE_FEATURE_LEVEL, pb.Empty(), timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def block_machines(
+        self, names: Sequence[str], *, timeout: float, unblock: bool = False
+    ) -> Membership:
+        request = pb.BlockMachinesRequest(machines=pb.MachineNames(names=names, unblock=unblock))
+        response = await self._call(rpcs.BLOCK_MACHINES, request, timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def wait_for_member(self, node_id: int, *, timeout: float) -> int:
+        request = pb.WaitUntilCaughtUpRequest(node_id=node_id)
+        return (await self._call(rpcs.WAIT_UNTIL_CAUGHT_UP, request, timeout=timeout)).matched
+
+    async def initialize(self, peers: Peers, *, timeout: float) -> Membership:
+        request = pb.InitializeRequest(members=initial_peers_to_wire(peers))
+        response = await self._call(rpcs.INITIALIZE, request, timeout=timeout)
+        return membership_from_wire(response.membership)
+
+    async def request_id(
+        self, raft_addr: str, identity: str, *, timeout: float
+    ) -> ClusterJoinTicket:
+        request = pb.RequestIdRequest(raft_addr=raft_addr, identity=identity)
+        response = await self._call(rpcs.REQUEST_ID, request, timeout=timeout)
+        return ClusterJoinTicket(
+            reserved_id=ReservedId(response.reserved_id),
+            raft_addr=raft_addr,
+            cluster_id=response.cluster_id,
+            leader_id=response.leader_id,
+            leader_addr=response.leader_address,
+            peers={p.node_id: peer_from_wire(p) for p in response.membership.peers},
+            cluster_uid=response.membership.cluster_uid,
+        )
+
+    async def get_peers(self, *, timeout: float) -> ClusterView:
+        response = await self._call(rpcs.GET_PEERS, pb.Empty(), timeout=timeout)
+        return ClusterView(
+            node_id=response.node_id,
+            cluster_id=response.cluster_id,
+            leader_id=response.leader_id,
+            leader_address=response.leader_address,
+            membership=membership_from_wire(response.membership),
+            problems=tuple(response.problems),
+            term=response.term,
+            program_names=tuple(response.program_names),
+            lacks_isolation=response.lacks_isolation,
+        )
+
+    async def discover(
+        self, caller_address: str, cluster_uid: str, *, timeout: float, store_id: str = ""
+    ) -> DiscoveryAnswer:
+        request = pb.DiscoverRequest(
+            address=caller_address, cluster_uid=cluster_uid, store_id=store_id
+        )
+        response = await self._call(rpcs.DISCOVER, request, timeout=timeout)
+        nodes = len(response.membership.peers) + len(response.membership.reservations)
+        if nodes > _MAX_ANSWER_NODES or response.ByteSize() > _MAX_ANSWER_BYTES:
+            raise MalformedMessage("the response to Discover is too large")
+        return DiscoveryAnswer(
+            process_id=response.process_id,
+            node=peer_from_wire(response.node),
+            is_new=response.is_new,
+            planned_uid=response.planned_uid,
+            leader_id=response.leader_id,
+            leader_address=response.leader_address,
+            membership=membership_from_wire(response.membership),
+            is_yielding=response.is_yielding,
+        )
+
+    async def set_peers(self, peers: Sequence[Peer], *, timeout: float) -> None:
+        request = pb.SetPeersRequest(peers=[peer_to_wire(peer) for peer in peers])
+        await self._call(rpcs.SET_PEERS, request, timeout=timeout)
+
+    async def transfer_leader(self, to: int, *, timeout: float) -> int:
+        request = pb.TransferLeaderRequest(to=to)
+        response = await self._call(rpcs.TRANSFER_LEADER, request, timeout=timeout)
+        return response.leader_id or to
+
+    async def make_snapshot(self, *, timeout: float) -> int:
+        return (await self._call(rpcs.CREATE_SNAPSHOT, pb.Empty(), timeout=timeout)).index
+
+    async def snapshot_turn(
+        self, node_id: int, *, timeout: float, pause: float | None = None
+    ) -> bool:
+        request = pb.SnapshotTurnRequest(
+            node_id=node_id, is_finished=pause is not None, pause_ms=int((pause or 0) * 1000)
+        )
+        return (await self._call(rpcs.SNAPSHOT_TURN, request, timeout=timeout)).is_granted
+
+    async def backup(
+        self, backup_id: str, *, timeout: float, stale: bool = False, is_temporary: bool = False
+    ) -> BackupChunk:
+        request = pb.BackupRequest(backup_id=backup_id, stale=stale, is_temporary=is_temporary)
+        response = await self._call(rpcs.BACKUP, request, timeout=timeout)
+        return BackupChunk(response.backup_id, response.data, response.total_bytes)
+
+    async def state_digest(self, index: int, *, timeout: float, is_position: bool = False) -> bytes:
+        request = pb.StateDigestRequest(index=index, is_position=is_position)
+        return (await self._call(rpcs.STATE_DIGEST, request, timeout=timeout)).digest
+
+    async def inspect(self, *, timeout: float) -> NodeReport:
+        return decode_report((await self._call(rpcs.DEBUG_NODE, pb.Empty(), timeout=timeout)).json)
+
+    async def read_state(self, *, timeout: float) -> bytes:
+        return (await self._call(rpcs.READ_STATE, pb.Empty(), timeout=timeout)).state
+
+    async def read_stacks(self, *, timeout: float) -> str:
+        return (await self._call(rpcs.READ_STACKS, pb.Empty(), timeout=timeout)).text
+
+    async def send_message(self, message: Message, *, timeout: float) -> None:
+        # RawMessage and eraftpb.Message have the same encoding.
+        raw = codec.message_to_wire(message).SerializeToString()
+        request = pb.SendMessageRequest(message=codec.parse(epb.Message, raw))
+        await self._call(rpcs.SEND_MESSAGE, request, timeout=timeout)
+
+
+class GrpcRemoteNode(RpcClient):
+    """A connection to a node over one gRPC channel. Proposals and reads use streams.
+
+    One event loop after the other can use the object, for example in several calls of
+    `asyncio.run`. It connects again in each loop.
+
+    Args:
+        cluster_id, cluster_uid, to_id: the cluster and the node that the calls are for. The
+            receiver does not check a value that is empty or 0.
+        name: with TLS, the machine name that the certificate of the node must have.
+        caller: the handshake of the calling node; None for a client.
+        forward: see `RemoteNode.bind`.
+        on_closed: is called at the end of `close`. A node's transport passes it, a client does not.
+    """
+
+    def __init__(
+        self,
+        address: str,
+        config: Config,
+        *,
+        cluster_id: str = "",
+        to_id: int = 0,
+        name: str = "",
+        cluster_uid: str = "",
+        caller: Handshake | None = None,
+        forward: bool = True,
+        on_closed: Callable[[GrpcRemoteNode], None] | None = None,
+    ) -> None:
+        self.address = address
+        self._config = config
+        self._name = name
+        self._to_id = to_id
+        self._caller = caller
+        self._metadata = caller_metadata(cluster_id, to_id, cluster_uid, caller, forward=forward)
+        self._on_closed = on_closed
+        #: The event loop of `_dialer` and of the streams; None before the first call.
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    @property
+    def applied_index(self) -> int:
+        return self._proposals.applied_index
+
+    def bind(
+        self, cluster_id: str, cluster_uid: str, *, forward: bool, caller: Handshake | None = None
+    ) -> None:
+        """See `RemoteNode.bind`. A stream that is already open is not affected."""
+        if caller is not None:
+            self._caller, self._to_id = caller, caller.to_id
+        self._metadata = caller_metadata(
+            cluster_id, self._to_id, cluster_uid, self._caller, forward=forward
+        )
+        if self._loop is not None:
+            for stream in (self._proposals, self._queries):
+                stream.metadata = self._metadata
+
+    async def close(self) -> None:
+        """Close the connection. Pending calls fail. A second call has no effect."""
+        self._enter_loop()
+        await self._proposals.close()
+        await self._queries.close()
+        await self._dialer.close()
+        if self._on_closed is not None:
+            self._on_closed(self)
+        else:
+            # A client often ends its event loop right after `close`. gRPC would then report the end
+            # of the cancelled calls to the next loop, which logs an exception. gRPC has no event
+            # for the end of these calls, so wait for a fixed time.
+            await asyncio.sleep(CANCEL_SECONDS)
+
+    def _enter_loop(self) -> None:
+        """Create the dialer and the streams at the first call in each event loop.
+
+        Raises:
+            ConfigError: the other event loop still runs, or this process was forked.
+        """
+        loop = asyncio.get_running_loop()
+        if loop is self._loop:
+            return
+        check_process()
+        if self._loop is not None and self._loop.is_running():
+            raise ConfigError(
+                f"the connection to {self.address} belongs to an event loop of another thread: "
+                "create a client for each thread, or use asyncio.run_coroutine_threadsafe"
+            )
+        keep_timers_running(loop)
+        self._loop = loop
+        self._dialer = Dialer(self.address, self._config, name=self._name)
+        self._proposals = ProposalStream(self.address, self._config, self._dialer, self._metadata)
+        self._queries = QueryStream(self.address, self._config, self._dialer, self._metadata)
+
+    def propose(self, data: bytes, *, timeout: float) -> asyncio.Future[bytes]:
+        self._enter_loop()
+        return self._proposals.propose(data, timeout)
+
+    def request(
+        self, data: bytes, *, timeout: float, caller: Caller | None = None
+    ) -> asyncio.Future[bytes]:
+        self._enter_loop()
+        return self._proposals.propose(data, timeout, request_fields(caller))
+
+    def query(
+        self, data: bytes, *, timeout: float, stale: bool = False, local: bool = False
+    ) -> Awaitable[bytes]:
+        self._enter_loop()
+        fields = {"stale": stale, "local": local} if stale or local else None
+        return self._queries.propose(data, timeout, fields)
+
+    async def read_index(self, *, timeout: float) -> int:
+        if self._caller is None:
+            # A client uses this call to test whether a node responds. On the stream, the call
+            # could wait behind slow queries.
+            return await super().read_index(timeout=timeout)
+        self._enter_loop()
+        result = await self._queries.propose(b"", timeout, {"is_read_index": True})
+        if len(result) != 8:
+            raise MalformedMessage(f"the read index of {self.address} cannot be read")
+        return int.from_bytes(result)
+
+    async def _send(self, rpc: Rpc[Q, A], request: Q, timeout: float) -> A:
+        self._enter_loop()
+        deadline = Deadline(timeout)
+        stub = await self._dialer.stub(timeout=timeout)
+        remaining = deadline.remaining()
+        failure: RaftifyError
+        kind: type[RaftifyError]
+        # `failure` is raised after the `except` blocks. Inside them it would refer to the error of
+        # gRPC, and so to the call, which would keep the connection open.
+        try:
+            async with call_timeout(remaining) as seconds:
+                answer: A | None = await self._dialer.unary_calls.response_of(
+                    getattr(stub, rpc.name)(request, timeout=seconds, metadata=self._metadata)
+                )
+        except grpc.aio.AioRpcError as error:
+            failure = error_of_call(error, self.address, is_mutation=rpc.is_mutation)
+        except asyncio.CancelledError as error:
+            if is_being_cancelled():
+                raise error.with_traceback(None) from None
+            # Only the call was cancelled, not this task: `close` has closed the channel.
+            kind = OutcomeUnknown if rpc.is_mutation else PeerUnreachable
+            failure = kind(f"the connection to {self.address} was closed by this program")
+        else:
+            if answer is not None:  # gRPC returns None for a response that it cannot decode
+                return answer
+            kind = OutcomeUnknown if rpc.is_mutation else MalformedMessage
+            failure = kind(f"the response of {self.address} cannot be read")
+        raise failure

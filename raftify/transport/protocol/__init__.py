@@ -1,0 +1,6 @@
+"""The rules of the calls between nodes and from clients. The simulation uses them, too.
+
+rpcs.py            the unary RPCs: the handler, the default timeout and the roles of each
+handshake.py       the handshake, and the validation of received Raft messages
+authorization.py   decides whether a caller may make a call
+"""

@@ -1,0 +1,13 @@
+"""The encoding of messages and reports between nodes, and of records in the log.
+
+    codec.py        converts the core's types and errors to protobuf and back
+    framing.py      batches of messages and chunks of snapshots, with checksums
+    records.py      the other data that nodes store and send
+    entry_json.py   the default encoding of a log entry that is a dataclass
+    report.py       `Metrics` and `NodeReport`
+    problem.py      `Problem`
+    probe.py        the health probe between members
+    health.py       the messages of grpc.health.v1
+
+`make protos` writes the `*_pb2*` modules from protos/.
+"""

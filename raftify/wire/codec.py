@@ -1,0 +1,428 @@
+"""Conversion between protobuf and the core's types, and between protobuf and errors.
+
+A leader writes each entry to its disk and sends it to each follower. Encoding it each time would be
+a large part of its work. So `Entry.encoded` caches the bytes, and a decoded entry keeps its
+original bytes. Messages contain their entries as such bytes (`RawMessage`).
+
+Even one protobuf object for each entry is slow. But the proposals in a batch usually have the same
+term and consecutive indexes, so their first bytes, the *headers*, are known in advance. Example:
+entry 300 of term 2 with the data `abc` is `10 02 18 ac 02 22`, the length `03`, and the data. The
+header of entry 301 differs only in the byte `ad`. `encode_entries` joins headers and data, and
+`decode_entries` compares the header and slices the data. All other entries go through protobuf.
+
+An error travels as the name of its class in `raftify.errors`, its text, and a few fields.
+
+Invariants:
+
+- The fast functions give the same bytes and the same entries as protobuf.
+- An entry must not change after it was encoded, because the cache would be wrong.
+- Invalid input raises MalformedMessage.
+- The name of an error selects only among the classes of `raftify.errors`.
+- The text of an exception that is no RaftifyError is not sent, because it can be confidential.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Final, TypeVar
+
+from google.protobuf.message import DecodeError
+
+from raftify.core.types import (
+    NO_LIMIT,
+    ConfChangeSingle,
+    ConfChangeTransition,
+    ConfChangeType,
+    ConfChangeV2,
+    ConfState,
+    Entry,
+    EntryType,
+    Message,
+    MessageType,
+    Snapshot,
+    SnapshotMetadata,
+)
+from raftify.errors import MalformedMessage, NodeRemoved, NotLeader, PeerRejected, RaftifyError
+from raftify.errors.reasons import decode_reason, encode_reason
+from raftify.errors.text import short_line
+from raftify.errors.timeouts import without_timeout
+from raftify.wire import eraftpb_pb2 as epb
+from raftify.wire import raft_service_pb2 as pb
+
+# Optimized: a dictionary takes a third of the time of calling the enum. A tuple would accept -1,
+# which a peer can send.
+_ENTRY_TYPES = {int(entry_type): entry_type for entry_type in EntryType}
+_MESSAGE_TYPES = tuple(MessageType)
+
+_EntryWire = epb.Entry
+_parse_entry = epb.Entry.FromString
+
+#: Each value of a byte as `bytes`, because a lookup is faster than creating the object.
+_BYTES: Final = [bytes([value]) for value in range(256)]
+#: The bit in a byte of a varint that says that more bytes follow.
+_MORE: Final = 128
+_TERM_TAG: Final = _BYTES[epb.Entry.TERM_FIELD_NUMBER << 3]
+_INDEX_TAG: Final = _BYTES[epb.Entry.INDEX_FIELD_NUMBER << 3]
+_DATA_TAG: Final = _BYTES[epb.Entry.DATA_FIELD_NUMBER << 3 | 2]
+#: For fewer entries, protobuf is faster than `_headers`.
+_MIN_HEADERS: Final = 8
+
+
+_T = TypeVar("_T")
+
+
+def parse(message_class: type[_T], data: bytes) -> _T:
+    """Decode `data` as `message_class`.
+
+    Raises:
+        MalformedMessage: `data` is invalid.
+    """
+    deserialize: Callable[[bytes], _T] = message_class.FromString  # type: ignore[attr-defined]  # generated
+    return decode_with(deserialize, data, message_class.__name__)
+
+
+def decode_with(deserialize: Callable[[bytes], _T], data: bytes, what: str) -> _T:
+    """Decode `data` with the `deserialize` function of a generated class.
+
+    Raises:
+        MalformedMessage: `data` is invalid. `what` names the expected message in the error.
+    """
+    try:
+        return deserialize(data)
+    except DecodeError as error:
+        raise MalformedMessage(f"cannot decode {len(data)} bytes as {what}: {error}") from error
+
+
+def encode_entry(entry: Entry) -> bytes:
+    """Return the encoded entry, and cache it in `entry.encoded`."""
+    encoded = entry.encoded
+    if encoded is None:
+        encoded = entry.encoded = _EntryWire(
+            entry_type=entry.entry_type,  # type: ignore[arg-type]  # the numbers are the same
+            term=entry.term,
+            index=entry.index,
+            data=entry.data,
+            context=entry.context,
+        ).SerializeToString()
+    return encoded
+
+
+def decode_entry(encoded: bytes) -> Entry:
+    """Decode an entry. Keeps `encoded` in it.
+
+    Raises:
+        MalformedMessage: `encoded` is invalid.
+    """
+    try:
+        wire = _parse_entry(encoded)
+        return Entry(
+            _ENTRY_TYPES[wire.entry_type],
+            wire.term,
+            wire.index,
+            wire.data,
+            wire.context,
+            encoded,
+        )
+    except (DecodeError, KeyError) as error:
+        raise MalformedMessage(f"cannot decode {len(encoded)} bytes as entry: {error}") from error
+
+
+def encode_entries(entries: Sequence[Entry]) -> list[bytes]:
+    """Return `encode_entry` of each entry. Consecutive proposals need no protobuf objects."""
+    cached = [entry.encoded for entry in entries if entry.encoded]
+    if len(cached) == len(entries):
+        return cached
+    term, index = entries[0].term, entries[0].index
+    if not _has_headers(term, index, len(entries)):
+        return [encode_entry(entry) for entry in entries]
+    result: list[bytes] = []
+    for entry, header in zip(entries, _headers(term, index, len(entries)), strict=True):
+        data = entry.data
+        is_proposal = bool(data) and not entry.entry_type and not entry.context
+        if is_proposal and entry.encoded is None and entry.term == term and entry.index == index:
+            size = len(data)
+            entry.encoded = header + (_BYTES[size] if size < _MORE else _varint(size)) + data
+        result.append(entry.encoded or encode_entry(entry))
+        index += 1
+    return result
+
+
+def decode_entries(encoded: list[bytes]) -> list[Entry]:
+    """Return `decode_entry` of each item. Consecutive proposals need no protobuf objects.
+
+    Raises:
+        MalformedMessage: an item is invalid.
+    """
+    if len(encoded) < _MIN_HEADERS:
+        return [decode_entry(item) for item in encoded]
+    first = decode_entry(encoded[0])
+    term, index, normal = first.term, first.index, EntryType.NORMAL
+    if not _has_headers(term, index, len(encoded)):
+        return [decode_entry(item) for item in encoded]
+    entries: list[Entry] = []
+    for item, header in zip(encoded, _headers(term, index, len(encoded)), strict=True):
+        # The length of the data follows the header, as a varint of one or two bytes. Compute the
+        # varint that this item must have. With 16 KiB of data or more, it does not match.
+        start = len(header) + 1
+        size = len(item) - start
+        if size > _MORE:
+            start += 1
+            length = _varint(size - 1)
+        else:
+            length = _BYTES[size] if 0 < size < _MORE else b""
+        if length and item[:start] == header + length:
+            entries.append(Entry(normal, term, index, item[start:], b"", item))
+        else:
+            entries.append(decode_entry(item))
+        index += 1
+    return entries
+
+
+def _has_headers(term: int, index: int, count: int) -> bool:
+    """Return True if `_headers` is valid for these arguments, and faster than protobuf.
+
+    `_headers` needs an index of at least two bytes, and a term above 0, which protobuf would omit.
+    """
+    return count >= _MIN_HEADERS and 0 < term <= NO_LIMIT and _MORE <= index <= NO_LIMIT - count
+
+
+def _headers(term: int, index: int, count: int) -> list[bytes]:
+    """Return the bytes before the length of the data, for `count` proposals from `index` on.
+
+    The headers of 128 consecutive entries differ only in the first byte of the index.
+    """
+    before = _TERM_TAG + _varint(term) + _INDEX_TAG
+    headers: list[bytes] = []
+    while len(headers) < count:
+        high, low = divmod(index + len(headers), _MORE)
+        after = _varint(high) + _DATA_TAG
+        first_bytes = _BYTES[_MORE + low : _MORE + low + count - len(headers)]
+        headers += [before + byte + after for byte in first_bytes]
+    return headers
+
+
+def _varint(value: int) -> bytes:
+    encoded = b""
+    while value >= _MORE:
+        encoded += _BYTES[value % _MORE + _MORE]
+        value //= _MORE
+    return encoded + _BYTES[value]
+
+
+def conf_state_to_wire(conf_state: ConfState) -> epb.ConfState:
+    return epb.ConfState(
+        voters=conf_state.voters,
+        learners=conf_state.learners,
+        voters_outgoing=conf_state.voters_outgoing,
+        learners_next=conf_state.learners_next,
+        auto_leave=conf_state.auto_leave,
+    )
+
+
+def conf_state_from_wire(wire: epb.ConfState) -> ConfState:
+    return ConfState(
+        voters=tuple(wire.voters),
+        learners=tuple(wire.learners),
+        voters_outgoing=tuple(wire.voters_outgoing),
+        learners_next=tuple(wire.learners_next),
+        auto_leave=wire.auto_leave,
+    )
+
+
+def snapshot_to_wire(snapshot: Snapshot) -> epb.Snapshot:
+    metadata = snapshot.metadata
+    return epb.Snapshot(
+        data=snapshot.data,
+        metadata=epb.SnapshotMetadata(
+            conf_state=conf_state_to_wire(metadata.conf_state),
+            index=metadata.index,
+            term=metadata.term,
+        ),
+    )
+
+
+def snapshot_from_wire(wire: epb.Snapshot) -> Snapshot:
+    metadata = wire.metadata
+    return Snapshot(
+        data=wire.data,
+        metadata=SnapshotMetadata(
+            conf_state=conf_state_from_wire(metadata.conf_state),
+            index=metadata.index,
+            term=metadata.term,
+        ),
+    )
+
+
+def encode_snapshot(snapshot: Snapshot) -> bytes:
+    return snapshot_to_wire(snapshot).SerializeToString()
+
+
+def decode_snapshot(data: bytes) -> Snapshot:
+    return snapshot_from_wire(parse(epb.Snapshot, data))
+
+
+def message_to_wire(message: Message) -> pb.RawMessage:
+    """Convert `message` to a RawMessage, which contains encoded entries."""
+    return add_message(pb.MessageBatch(), message)
+
+
+def add_message(batch: pb.MessageBatch, message: Message) -> pb.RawMessage:
+    """Add `message` to `batch`, and return the added RawMessage.
+
+    Fills it in place, because adding an existing protobuf message would copy all entries.
+    """
+    # Optimized: keyword arguments take twice as long, and most fields usually have their default.
+    wire = batch.messages.add()
+    wire.msg_type = message.msg_type  # type: ignore[assignment]  # the numbers are the same
+    wire.to = message.to
+    setattr(wire, "from", message.from_)
+    wire.term = message.term
+    wire.log_term = message.log_term
+    wire.index = message.index
+    wire.commit = message.commit
+    wire.commit_term = message.commit_term
+    wire.reserve_bytes = message.reserve_bytes
+    wire.applied = message.applied
+    if message.entries:
+        wire.entries.extend(encode_entries(message.entries))
+    if message.context:
+        wire.context = message.context
+    if message.available_bytes is not None:
+        wire.available_bytes = message.available_bytes
+    if message.reject or message.reject_hint or message.request_snapshot or message.priority:
+        wire.reject = message.reject
+        wire.reject_hint = message.reject_hint
+        wire.request_snapshot = message.request_snapshot
+        wire.priority = message.priority
+    if message.pause_appends or message.disputes_state or message.is_stopping:
+        wire.pause_appends = message.pause_appends
+        wire.disputes_state = message.disputes_state
+        wire.is_stopping = message.is_stopping
+    if message.snapshot is not None:
+        wire.snapshot.CopyFrom(snapshot_to_wire(message.snapshot))
+    return wire
+
+
+def message_from_wire(wire: pb.RawMessage) -> Message:
+    """Convert a RawMessage to a message of the core.
+
+    Raises:
+        MalformedMessage: the message type is unknown, or an entry is invalid.
+    """
+    if not 0 <= wire.msg_type < len(_MESSAGE_TYPES):
+        raise MalformedMessage(f"message type {wire.msg_type} is unknown")
+    return Message(
+        msg_type=_MESSAGE_TYPES[wire.msg_type],
+        to=wire.to,
+        from_=getattr(wire, "from"),
+        term=wire.term,
+        log_term=wire.log_term,
+        index=wire.index,
+        entries=decode_entries(wire.entries[:]),
+        commit=wire.commit,
+        commit_term=wire.commit_term,
+        snapshot=snapshot_from_wire(wire.snapshot) if wire.HasField("snapshot") else None,
+        request_snapshot=wire.request_snapshot,
+        reject=wire.reject,
+        reject_hint=wire.reject_hint,
+        context=wire.context,
+        priority=wire.priority,
+        available_bytes=wire.available_bytes if wire.HasField("available_bytes") else None,
+        pause_appends=wire.pause_appends,
+        reserve_bytes=wire.reserve_bytes,
+        applied=wire.applied,
+        disputes_state=wire.disputes_state,
+        is_stopping=wire.is_stopping,
+    )
+
+
+def conf_change_to_wire(change: ConfChangeV2) -> epb.ConfChangeV2:
+    return epb.ConfChangeV2(
+        transition=change.transition,  # type: ignore[arg-type]  # the numbers are the same
+        changes=[
+            epb.ConfChangeSingle(
+                change_type=single.change_type,  # type: ignore[arg-type]  # likewise
+                node_id=single.node_id,
+            )
+            for single in change.changes
+        ],
+        context=change.context,
+    )
+
+
+def conf_change_from_wire(wire: epb.ConfChangeV2) -> ConfChangeV2:
+    """Convert a membership change. Raise MalformedMessage if it has an unknown type."""
+    try:
+        return ConfChangeV2(
+            transition=ConfChangeTransition(wire.transition),
+            changes=tuple(
+                ConfChangeSingle(ConfChangeType(single.change_type), single.node_id)
+                for single in wire.changes
+            ),
+            context=wire.context,
+        )
+    except ValueError as error:
+        raise MalformedMessage(f"cannot decode a membership change: {error}") from error
+
+
+# -- errors -----------------------------------------------------------------------------------
+
+
+def _with_subclasses(root: type[RaftifyError]) -> Iterator[type[RaftifyError]]:
+    """Yield `root` and its subclasses in the same module, but none that a program has defined."""
+    yield root
+    for child in root.__subclasses__():
+        if child.__module__ == root.__module__:
+            yield from _with_subclasses(child)
+
+
+_ERROR_CLASSES: Final = {kind.__name__: kind for kind in _with_subclasses(RaftifyError)}
+
+
+def error_to_wire(error: BaseException) -> pb.Error:
+    """Convert an exception for another node or a client.
+
+    A subclass defined by the application is sent as its nearest base class in `raftify.errors`. The
+    text of other exceptions is not sent, because it may contain confidential data.
+    """
+    if not isinstance(error, RaftifyError):
+        return pb.Error(kind=RaftifyError.__name__, message="internal error; see the node's log")
+    kind = next(c for c in type(error).__mro__ if _ERROR_CLASSES.get(c.__name__) is c)
+    text = short_line(without_timeout(error))
+    wire = pb.Error(kind=kind.__name__, message=text, reason=encode_reason(error))
+    if isinstance(error, NotLeader):
+        wire.leader_id = error.leader_id
+        wire.leader_address = error.leader_address
+    if isinstance(error, NodeRemoved):
+        wire.acked_by_quorum = error.acked_by_quorum
+    if isinstance(error, PeerRejected):
+        wire.proof = error.proof
+    return wire
+
+
+def error_from_wire(wire: pb.Error) -> RaftifyError:
+    """Convert an error. A class unknown to this version becomes a RaftifyError."""
+    kind, text = _ERROR_CLASSES.get(wire.kind), short_line(wire.message)
+    if kind is None:
+        error = RaftifyError(short_line(f"{wire.kind}: {text}") if wire.kind else text)
+    elif issubclass(kind, NotLeader):
+        error = kind(text, leader_id=wire.leader_id, leader_address=short_line(wire.leader_address))
+    else:
+        error = kind(text)
+    if isinstance(error, NodeRemoved):
+        error.acked_by_quorum = wire.acked_by_quorum
+    if isinstance(error, PeerRejected) and wire.proof:
+        error.proof = wire.proof
+    return error._with_reason(decode_reason(wire.reason))
+
+
+def encode_error(error: BaseException) -> bytes:
+    return error_to_wire(error).SerializeToString()
+
+
+def decode_error(data: bytes) -> RaftifyError:
+    """Return the error in `data`. If it is invalid, return the MalformedMessage."""
+    try:
+        return error_from_wire(parse(pb.Error, data))
+    except MalformedMessage as error:
+        return error

@@ -1,0 +1,341 @@
+"""Data that raftify stores and sends besides the core's types, and its protobuf encoding.
+
+This module covers memberships, snapshot descriptors, peers and internal commands.
+`raftify.wire.codec` converts the core's types.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from dataclasses import dataclass, field, replace
+from typing import Protocol
+
+from raftify.errors import ConfigError, MalformedMessage
+from raftify.peers import (
+    MAX_FEATURE_LEVEL,
+    MIN_FEATURE_LEVEL,
+    InitialRole,
+    Membership,
+    Peer,
+    Peers,
+)
+from raftify.wire import codec
+from raftify.wire import raft_service_pb2 as pb
+
+
+class SnapshotSink(Protocol):
+    """Writes the file of one snapshot. It can be used on any thread, by one thread at a time."""
+
+    def write(self, data: bytes, /) -> int:
+        """Append all of `data`, and return its length. Raises StorageFull if there is no space."""
+        ...
+
+    def finish(self) -> tuple[str, int, int]:
+        """Sync the file and give it its name. Return its id, its size in bytes and its crc32.
+
+        Before that, the file cannot be opened, and a crash deletes it.
+        """
+        ...
+
+    def abort(self) -> None:
+        """Delete the file. Has no effect after `finish` or a previous `abort`."""
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class SnapshotDescriptor:
+    """The contents of `Snapshot.data`: the membership, and which file has the state machine's data.
+
+    `file_id` is empty if there is no file. This is the case for the snapshot that bootstraps a
+    cluster, because the state machine is still empty.
+    """
+
+    file_id: str = ""
+    size_bytes: int = 0
+    crc32: int = 0
+    membership: Membership = field(default_factory=Membership)
+    #: Milliseconds for which the snapshot stopped `apply`; 0 if unknown.
+    pause_ms: int = 0
+
+    def encode(self) -> bytes:
+        return pb.SnapshotDescriptor(
+            file_id=self.file_id,
+            size_bytes=self.size_bytes,
+            crc32=self.crc32,
+            membership=membership_to_wire(self.membership),
+            pause_ms=self.pause_ms,
+        ).SerializeToString()
+
+    @classmethod
+    def decode(cls, data: bytes) -> SnapshotDescriptor:
+        """Decode a descriptor.
+
+        Raises:
+            MalformedMessage: `data` is not a descriptor, or its file id is not made of at most 64
+                ASCII letters and digits. Such an id could lead to another directory.
+        """
+        wire = codec.parse(pb.SnapshotDescriptor, data)
+        if not re.fullmatch(r"[A-Za-z0-9]{0,64}", wire.file_id):
+            raise MalformedMessage(f"invalid snapshot file id {wire.file_id[:80]!r}")
+        return cls(
+            file_id=wire.file_id,
+            size_bytes=wire.size_bytes,
+            crc32=wire.crc32,
+            membership=membership_from_wire(wire.membership),
+            pause_ms=wire.pause_ms,
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class BackupChunk:
+    """A part of a backup file. `total_bytes` is the size of the file, or 0 while it is unknown."""
+
+    backup_id: str
+    data: bytes
+    total_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class StreamPart:
+    """The result of one read from a stream of a `Service`.
+
+    Attributes:
+        stream_id: the argument for the next read; "" if the stream has ended.
+        message: the next message, or None if this read has none.
+    """
+
+    stream_id: str
+    message: bytes | None
+
+
+@dataclass(frozen=True, slots=True)
+class ReserveId:
+    """Internal command: reserve a node id for the joining node that sent `identity`."""
+
+    identity: str
+
+
+@dataclass(frozen=True, slots=True)
+class SetAddresses:
+    """Internal command: change the addresses of these members."""
+
+    peers: tuple[Peer, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class CompareStates:
+    """Internal command: compute the digest of the state machine after this entry.
+
+    Attributes:
+        is_position: `PersistentStateMachine.position` takes the place of the digest.
+    """
+
+    is_position: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class RebuildStates:
+    """Internal command: build a persistent state again from the member's own snapshot and log."""
+
+
+@dataclass(frozen=True, slots=True)
+class CorrectState:
+    """Internal command: the result of the `CompareStates` at `index`.
+
+    Attributes:
+        digest: the digest of the correct state.
+        install_snapshot: what a member with another digest does. False if a majority has the
+            correct state: the member stops, or replaces the state of a `PersistentStateMachine`.
+            True if no state has a majority: the member installs the leader's snapshot.
+        is_position: as in the `CompareStates`.
+    """
+
+    index: int
+    digest: bytes
+    install_snapshot: bool = False
+    is_position: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SetFeatureLevel:
+    """Internal command: raise `Membership.feature_level`."""
+
+    level: int
+
+
+@dataclass(frozen=True, slots=True)
+class BlockMachines:
+    """Internal command: add `names` to `Membership.blocked_names`, or remove them."""
+
+    names: tuple[str, ...]
+    unblock: bool = False
+
+
+#: Internal commands that concern the state machine.
+StateCommand = CompareStates | CorrectState | RebuildStates
+#: A log entry for raftify itself, not for the state machine. A node that cannot decode it stops, so
+#: each new command needs a new feature level (decision 22).
+InternalCommand = ReserveId | SetAddresses | SetFeatureLevel | BlockMachines | StateCommand
+
+
+def encode_command(command: InternalCommand) -> bytes:
+    match command:
+        case ReserveId(identity):
+            wire = pb.InternalCommand(reserve_id_for=identity)
+        case SetAddresses(peers):
+            peer_list = pb.PeerList(peers=[peer_to_wire(p) for p in peers])
+            wire = pb.InternalCommand(set_addresses=peer_list)
+        case SetFeatureLevel(level):
+            wire = pb.InternalCommand(set_feature_level=level)
+        case BlockMachines(names, unblock):
+            wire = pb.InternalCommand(block_machines=pb.MachineNames(names=names, unblock=unblock))
+        case CompareStates(is_position):
+            wire = pb.InternalCommand(compare_states=pb.CompareStates(is_position=is_position))
+        case RebuildStates():
+            wire = pb.InternalCommand(rebuild_states=pb.Empty())
+        case CorrectState(index, digest, install_snapshot, is_position):
+            correct = pb.CorrectState(
+                index=index,
+                digest=digest,
+                install_snapshot=install_snapshot,
+                is_position=is_position,
+            )
+            wire = pb.InternalCommand(correct_state=correct)
+    return wire.SerializeToString()
+
+
+def decode_command(data: bytes) -> InternalCommand | None:
+    """Decode an internal command. Return None if it needs a newer release of raftify.
+
+    Raises:
+        MalformedMessage: `data` is invalid.
+    """
+    wire = codec.parse(pb.InternalCommand, data)
+    match wire.WhichOneof("command"):
+        case "reserve_id_for":
+            return ReserveId(wire.reserve_id_for)
+        case "set_addresses":
+            return SetAddresses(tuple(peer_from_wire(p) for p in wire.set_addresses.peers))
+        case "block_machines":
+            return BlockMachines(tuple(wire.block_machines.names), wire.block_machines.unblock)
+        case "compare_states":
+            return CompareStates(wire.compare_states.is_position)
+        case "rebuild_states":
+            return RebuildStates()
+        case "correct_state":
+            correct = wire.correct_state
+            return CorrectState(
+                correct.index, correct.digest, correct.install_snapshot, correct.is_position
+            )
+        case "set_feature_level" if wire.set_feature_level <= MAX_FEATURE_LEVEL:
+            return SetFeatureLevel(wire.set_feature_level)
+        case _:
+            return None
+
+
+def encode_peers(peers: Iterable[Peer]) -> bytes:
+    """Encode the added peers for `ConfChangeV2.context`, which contains their addresses."""
+    return pb.PeerList(peers=[peer_to_wire(p) for p in peers]).SerializeToString()
+
+
+def decode_peers(data: bytes) -> tuple[Peer, ...]:
+    return tuple(peer_from_wire(p) for p in codec.parse(pb.PeerList, data).peers)
+
+
+def peer_to_wire(peer: Peer) -> pb.Peer:
+    return pb.Peer(
+        node_id=peer.node_id,
+        address=peer.address,
+        store_id=peer.store_id,
+        metadata=peer.metadata,
+        name=peer.name,
+        is_joining=peer.is_joining,
+        peer_address=peer.peer_address,
+        stays_learner=peer.initial_role is InitialRole.LEARNER,
+    )
+
+
+def peer_from_wire(wire: pb.Peer) -> Peer:
+    return Peer(
+        node_id=wire.node_id,
+        address=wire.address,
+        store_id=wire.store_id,
+        metadata=wire.metadata,
+        name=wire.name,
+        is_joining=wire.is_joining,
+        peer_address=wire.peer_address,
+        initial_role=InitialRole.LEARNER if wire.stays_learner else InitialRole.VOTER,
+    )
+
+
+def initial_peers_to_wire(peers: Peers) -> list[pb.InitialMember]:
+    return [
+        pb.InitialMember(peer=peer_to_wire(peer), role=peer.initial_role.value)
+        for peer in peers.values()
+    ]
+
+
+def initial_peers_from_wire(wire: Iterable[pb.InitialMember]) -> Peers:
+    """Convert the initial members of a cluster.
+
+    Raises:
+        ConfigError: a role is unknown, or `Peers` rejects the members.
+    """
+    return Peers(
+        replace(peer_from_wire(member.peer), initial_role=_parse_role(member.role))
+        for member in wire
+    )
+
+
+def _parse_role(name: str) -> InitialRole:
+    try:
+        return InitialRole(name) if name else InitialRole.VOTER
+    except ValueError:
+        known = ", ".join(InitialRole)
+        raise ConfigError(
+            f"invalid initial role {name!r:.60} of a member: use one of {known}"
+        ) from None
+
+
+def membership_to_wire(membership: Membership) -> pb.Membership:
+    return pb.Membership(
+        index=membership.index,
+        conf_state=codec.conf_state_to_wire(membership.conf_state),
+        peers=[peer_to_wire(membership.peers[i]) for i in sorted(membership.peers)],
+        reservations=[
+            pb.Reservation(identity=identity, node_id=node_id)
+            for identity, node_id in sorted(membership.reserved_ids.items())
+        ],
+        max_id=membership.max_id,
+        cluster_uid=membership.cluster_uid,
+        predecessor_uids=membership.predecessor_uids,
+        feature_level=membership.feature_level,
+        blocked_names=membership.blocked_names,
+        restore_id=membership.restore_id,
+        random_uid=membership.random_uid,
+    )
+
+
+def membership_from_wire(wire: pb.Membership) -> Membership:
+    return Membership(
+        index=wire.index,
+        conf_state=codec.conf_state_from_wire(wire.conf_state),
+        peers={p.node_id: peer_from_wire(p) for p in wire.peers},
+        reserved_ids={r.identity: r.node_id for r in wire.reservations},
+        max_id=wire.max_id,
+        cluster_uid=wire.cluster_uid,
+        predecessor_uids=tuple(wire.predecessor_uids),
+        feature_level=wire.feature_level or MIN_FEATURE_LEVEL,
+        blocked_names=tuple(wire.blocked_names),
+        restore_id=wire.restore_id,
+        random_uid=wire.random_uid,
+    )
+
+
+def encode_membership(membership: Membership) -> bytes:
+    return membership_to_wire(membership).SerializeToString()
+
+
+def decode_membership(data: bytes) -> Membership:
+    return membership_from_wire(codec.parse(pb.Membership, data))

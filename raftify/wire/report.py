@@ -1,0 +1,473 @@
+"""What a node reports about itself: `Metrics`, `NodeReport`, and the JSON of the DebugNode RPC.
+
+The dataclasses are the only definition of this format. `as_dict` converts their fields to JSON
+values, and `decode_report` follows their type hints on the way back.
+
+A report from another node is foreign data. The tools that read it compute with its numbers and
+print its texts, and an invalid value must not make them fail. So `decode_report` checks the type
+and the range of each value. Example: a report with `"leader_seconds": NaN` raises MalformedMessage,
+and the message names `report.leader_seconds`.
+
+Invariants:
+
+- A decoded `int` is between 0 and 2**64 - 1, and a `float` between 0 and 1e18, unless its hint is
+  `Annotated` with another range.
+- A decoded mapping has at most 1,024 items, and a decoded text can be encoded as UTF-8.
+- Members with different releases can read each other's reports: unknown keys are skipped, and a
+  missing key gets the default of its field. So each new field needs a default.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import MISSING, dataclass, field, fields, is_dataclass
+from enum import Enum, StrEnum
+from functools import cache
+from types import UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin, get_type_hints
+
+from raftify.core.progress import ProgressState
+from raftify.core.types import Role
+from raftify.errors import MalformedMessage
+from raftify.peers import Membership
+from raftify.wire.problem import Problem, ProblemKind, Seconds
+
+#: Numbers that can be negative, with their valid ranges: a difference of clocks in seconds, the
+#: days until a certificate expires, and a priority.
+_Difference = Annotated[float, -1e12, 1e12]
+_Days = Annotated[float, -4e4, 1e7]
+_Signed = Annotated[int, -(1 << 63), 1 << 63]
+#: Maximum length of a mapping. A reader opens a connection to each member that a report names.
+MAX_REPORT_ITEMS: Final = 1024
+
+
+class RunningState(StrEnum):
+    """The phases of a node, from `Raft.bootstrap` to the stop. The last two are final."""
+
+    NEW = "new"
+    STARTING = "starting"
+    RUNNING = "running"
+    STOPPING = "stopping"
+    STOPPED = "stopped"
+    FAILED = "failed"
+
+
+@dataclass(frozen=True, slots=True)
+class PeerMetrics:
+    """The replication progress of one member, as the leader knows it.
+
+    Attributes:
+        matched: the last entry that the member has acknowledged.
+        next_idx: the next entry that the leader will send to it.
+        last_contact_seconds: time since its last message; None if there was none.
+        recent_active: the leader has received a message from it recently.
+        paused: the leader waits for a response before it sends more.
+        inflight: number of appends without a response.
+        pending_snapshot: index of the snapshot that it receives, or 0.
+    """
+
+    node_id: int
+    matched: int
+    next_idx: int
+    state: ProgressState
+    last_contact_seconds: Seconds | None = field(compare=False)
+    recent_active: bool = field(default=False, compare=False)
+    paused: bool = field(default=False, compare=False)
+    inflight: int = field(default=0, compare=False)
+    pending_snapshot: int = field(default=0, compare=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedEvent:
+    """An election or a membership change that a node has seen.
+
+    Attributes:
+        kind: "election" or "membership".
+        text: a description for operators.
+        seconds: time since the event. It is an age, because the reader's clock may differ.
+        number: the term of an election, or the log index of a membership change.
+    """
+
+    kind: str
+    text: str
+    seconds: Seconds
+    number: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Metrics:
+    """The state of a node at one moment. It is cheap to read; `NodeReport` has more fields.
+
+    Comparisons ignore ages and flow control, because these change all the time. Indexes are log
+    indexes; 0 means that there is none yet. Times are in seconds.
+
+    Attributes:
+        last_index: the last log entry, durable or not.
+        applied: the last entry that the state machine has applied.
+        snapshot: the last entry that the latest snapshot covers.
+        compacted_index: the last entry that was compacted.
+        membership: from another node, it has no store ids, metadata, reservations and unique
+            cluster ids, because any client may read it.
+        peers: on the leader, the other members; empty on other nodes.
+        last_quorum_contact_seconds: on the leader, the time since it had contact with a quorum in
+            this term. None on other nodes, and before the first contact. It is for monitoring only:
+            messages need time to arrive. For a linearizable read, use `Raft.read`.
+        failure: the error that stopped the node, or "".
+        problems: conditions that need an operator, such as a missing leader, unreachable members,
+            a blocked event loop or the `problems` of the state machine. It also has warnings, with
+            which the cluster is still healthy; see `Problem.is_warning`. The node updates it once
+            a second, so a change appears with that delay.
+        certificate_days_left: days until the first certificate in the chain of this node's
+            certificate expires; negative if one has expired. None without TLS.
+    """
+
+    node_id: int
+    cluster_id: str
+    running_state: RunningState
+    term: int
+    vote: int
+    role: Role
+    leader_id: int
+    last_index: int
+    committed: int
+    applied: int
+    snapshot: int
+    compacted_index: int
+    membership: Membership
+    peers: Mapping[int, PeerMetrics]
+    last_quorum_contact_seconds: Seconds | None = field(compare=False)
+    failure: str = ""
+    certificate_days_left: _Days | None = field(default=None, compare=False)
+    problems: tuple[Problem, ...] = field(default=(), compare=False)
+
+    @property
+    def is_leader(self) -> bool:
+        """True if the node is running and believes that it leads."""
+        return self.role is Role.LEADER and self.running_state is RunningState.RUNNING
+
+    @property
+    def has_ended(self) -> bool:
+        """True if the node has stopped. It cannot run again."""
+        return self.running_state in (RunningState.STOPPED, RunningState.FAILED)
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the fields as values that JSON supports, without store ids."""
+        return _plain_fields(self)
+
+
+@dataclass(frozen=True, slots=True)
+class LatencyHistogram:
+    """The durations of one kind of work, with one value for each batch.
+
+    Attributes:
+        counts: the number of values in each bucket of the Prometheus metrics, not accumulated.
+        sum: the sum of all values, in seconds.
+    """
+
+    counts: tuple[int, ...]
+    sum: float
+
+
+@dataclass(frozen=True, slots=True)
+class ReportedEntry:
+    """One of the last log entries.
+
+    Attributes:
+        type: "normal", "conf_change" or "conf_change_v2".
+        size: the length of its data, in bytes.
+        data_hex: the data of a proposal of at most 4 KiB. It is empty for all other entries,
+            because membership changes and internal commands contain store ids.
+        text, decode_error: the result or the exception of the decoder given to `Raft.inspect`.
+    """
+
+    index: int
+    term: int
+    type: str
+    size: int
+    data_hex: str = ""
+    text: str = ""
+    decode_error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class LinkHealth:
+    """The link to another member. Each node sends one probe per election timeout.
+
+    Attributes:
+        round_trip_seconds: the shortest of the last four round trips.
+        slow_round_trip_seconds: four of the last ten round trips took at least this long. A lost
+            probe counts as two slow round trips.
+        clock_seconds: by how much the wall clock of the other member is ahead.
+        reconnects: how often the connection was lost and opened again, since this node's start.
+    """
+
+    round_trip_seconds: float
+    slow_round_trip_seconds: float
+    clock_seconds: _Difference
+    reconnects: int
+
+
+@dataclass(frozen=True, slots=True)
+class MemberHealth:
+    """What a member has measured in the last seconds.
+
+    Attributes:
+        disk_seconds: the median of its last three sampled flushes, or the age of a longer one that
+            still runs. None without recent writes.
+        loop_seconds: the typical delay of a timer of its event loop.
+        is_busy: its process uses a quarter of a core, or it commits 1,000 entries per second.
+        blocked_seconds: the age of a call of the state machine behind which entries or reads wait.
+        can_lead: its state is usable and up to date, its disk has space, and it takes no long
+            snapshot.
+        priority: its `RaftConfig.priority`.
+        links: its links by the id of the other member, for the members that answer its probes.
+        is_disk_idle: no flush of the last round has confirmed `disk_seconds`, and none runs.
+    """
+
+    disk_seconds: float | None = None
+    loop_seconds: float = 0.0
+    is_busy: bool = False
+    blocked_seconds: float = 0.0
+    can_lead: bool = True
+    priority: _Signed = 0
+    links: Mapping[int, LinkHealth] = field(default_factory=dict)
+    is_disk_idle: bool = False
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeReport(Metrics):
+    """The metrics of a node and its internal state, for operators, monitoring and tests.
+
+    Any client may read a report, so it contains no store ids. The log entries of the program are
+    only in the result of `Raft.inspect`. None stands for a value that is not known.
+
+    Attributes:
+        cluster_fingerprint: differs between clusters with the same `cluster_id`.
+        version: the release of raftify.
+        security: what protects its port: "secret", "tls", "loopback" (only programs of its machine
+            reach it), or "insecure" (nothing). Empty if its transport has no port.
+        state_machine: the name of its class.
+        has_digest: the state machine implements `digest`, so members can compare their states.
+        lacks_isolation: the code of a `State` class runs on threads, so its bugs can stop the node.
+        waiting_for: what a node without a leader waits for.
+        is_waiting_for_leader: `waiting_for` only says that a leader is missing. It names no other
+            obstacle, such as a lost majority or wrong settings.
+        election_elapsed: ticks since the last message of a leader. The node campaigns after
+            `randomized_election_timeout` ticks.
+        leader_seconds: on the leader, the time since it was elected.
+        leader_changes: terms in which this node has seen a leader.
+        last_contact_seconds: by member, the time since its last message.
+        last_probe_seconds: likewise for probes, which do not wait for the member's disk.
+        probing_seconds: for how long it has sent health probes without a pause.
+        election_timeout: in seconds. The node sends one probe to each member in this time.
+        events: the last elections and membership changes.
+        health: its measurements of the disk, the event loop, the state machine and the links.
+        degraded: a problem for each member or link that this node finds much slower than the
+            others, or with a wrong clock. The member can be this node.
+        persisted: the last entry that is on disk.
+        last_term: the term of the last entry in the storage.
+        committed_as_leader: number of entries that this node has committed as the leader.
+        log_bytes, available_bytes: the size of the log, and the space for further entries. Only
+            the storage quota measures them.
+        counts: the `reported_counts` of the state machine. A `State` class reports its jobs and
+            its release here.
+        queue: messages and calls that the node has not processed yet.
+        latency: for "write" and "read", from a call on this node to its response or error. Also
+            for "commit", "apply", "disk_sync", "snapshot" and "send". It is measured only while
+            the node is exported or polled, because that costs time in each batch.
+        errors: for "write" and "read", the number of failed calls by the name of the exception.
+        is_diverged: its state differs from that of the others, and is being replaced.
+        state_differences: comparisons in which this node, as the leader, found different states,
+            and disputes that it has begun because an entry was computed on another state.
+        last_backup_time: the Unix time at which this process last sent a complete backup, or 0.
+    """
+
+    cluster_fingerprint: str = ""
+    version: str = ""
+    security: str = ""
+    address: str = ""
+    state_machine: str = ""
+    waiting_for: str = ""
+    is_waiting_for_leader: bool = False
+    election_elapsed: int = 0
+    randomized_election_timeout: int = 0
+    leader_address: str = ""
+    leader_seconds: Seconds | None = None
+    without_leader_seconds: Seconds | None = None
+    leader_changes: int = 0
+    last_contact_seconds: Mapping[int, Seconds | None] = field(default_factory=dict)
+    last_probe_seconds: Mapping[int, Seconds] = field(default_factory=dict)
+    probing_seconds: Seconds = 0.0
+    election_timeout: Annotated[float, 1e-9, 4e9] = 1.0
+    events: tuple[ReportedEvent, ...] = ()
+    health: MemberHealth = field(default_factory=MemberHealth)
+    degraded: tuple[Problem, ...] = ()
+    persisted: int = 0
+    last_term: int | None = None
+    committed_as_leader: int = 0
+    log_bytes: int | None = None
+    available_bytes: int | None = None
+    snapshot_term: int = 0
+    snapshot_bytes: int = 0
+    snapshot_age_seconds: Seconds | None = None
+    snapshot_failures: int = 0
+    has_last_snapshot_failed: bool = False
+    pending_proposals: int = 0
+    pending_reads: int = 0
+    pending_conf_changes: int = 0
+    counts: Mapping[str, int] = field(default_factory=dict)
+    queue: int = 0
+    latency: Mapping[str, LatencyHistogram] = field(default_factory=dict)
+    errors: Mapping[str, Mapping[str, int]] = field(default_factory=dict)
+    is_diverged: bool = False
+    has_digest: bool = True
+    lacks_isolation: bool = False
+    state_differences: int = 0
+    last_backup_time: float = 0.0
+    last_entries: tuple[ReportedEntry, ...] = ()
+
+
+def metrics_fields(metrics: Metrics) -> dict[str, Any]:
+    """Return the fields that a `NodeReport` has in common with `Metrics`."""
+    return {each.name: getattr(metrics, each.name) for each in fields(Metrics)}
+
+
+def has_problem(metrics: Metrics, *kinds: ProblemKind) -> bool:
+    """Return True if a node reports one of these kinds of problems. Degradations do not count."""
+    return any(each.kind in kinds and not each.is_degradation for each in metrics.problems)
+
+
+# -- to JSON --------------------------------------------------------------------------------
+
+
+def describe_membership(membership: Membership, *, store_ids: bool = False) -> dict[str, object]:
+    """Return the membership as values that JSON supports."""
+    return {
+        "index": membership.index,
+        **_plain_fields(membership.conf_state),
+        "peers": {
+            str(peer.node_id): {
+                "address": peer.address,
+                "name": peer.name,
+                **({"peer_address": peer.peer_address} if peer.peer_address else {}),
+                **({"is_joining": True} if peer.is_joining else {}),
+                **({"store_id": peer.store_id} if store_ids else {}),
+            }
+            for peer in membership.peers.values()
+        },
+        "max_id": membership.max_id,
+        "feature_level": membership.feature_level,
+        "blocked_names": list(membership.blocked_names),
+    }
+
+
+def _plain_fields(value: Any) -> dict[str, Any]:
+    return {each.name: _plain(getattr(value, each.name)) for each in fields(value)}
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, Membership):
+        return describe_membership(value)
+    if isinstance(value, Enum):
+        return value.value if isinstance(value, StrEnum) else value.name.lower()
+    if isinstance(value, Mapping):
+        return {str(key): _plain(item) for key, item in value.items()}
+    if isinstance(value, tuple):
+        return [_plain(item) for item in value]
+    return _plain_fields(value) if is_dataclass(value) else value
+
+
+# -- from JSON ------------------------------------------------------------------------------
+
+
+def decode_report(text: str) -> NodeReport:
+    """Decode the JSON of a report from another node. Unknown keys, of newer releases, are ignored.
+
+    Raises:
+        MalformedMessage: a value is missing, has another type, or is out of range.
+    """
+    try:
+        report: NodeReport = _checked(json.loads(text), NodeReport, "report")
+    except (ValueError, RecursionError) as error:
+        raise MalformedMessage(f"the JSON of the node's report is invalid: {error}") from error
+    return report
+
+
+def _checked(value: Any, hint: Any, path: str) -> Any:
+    """Convert a JSON value to the type `hint`, or raise a ValueError that names `path`."""
+    kind, arguments = get_origin(hint) or hint, get_args(hint)
+    result: object = None
+    if kind in (Union, UnionType):
+        return None if value is None else _checked(value, arguments[0], path)
+    if kind is tuple and isinstance(value, list):
+        result = tuple(_checked(item, arguments[0], path) for item in value)
+    elif kind is Mapping and isinstance(value, dict) and len(value) <= MAX_REPORT_ITEMS:
+        key_type, item_type = arguments
+        result = {
+            _checked(key_type(key), key_type, path): _checked(item, item_type, path)
+            for key, item in value.items()
+        }
+    elif is_dataclass(kind) and isinstance(value, dict):
+        if kind is Membership:
+            value = _nested(value)
+        elif kind is Problem:
+            value = _with_known_kind(value)
+        result = _checked_fields(value, kind, path)
+    elif not isinstance(value, list | dict):
+        result = _scalar(value, kind, arguments)
+    if result is None:
+        raise ValueError(f"{path} is missing, has another type, or is out of range")
+    return result
+
+
+def _scalar(value: Any, kind: Any, arguments: tuple[Any, ...]) -> object:
+    """Convert a JSON value to a number, bool, text or enum. Return None if it is invalid."""
+    if kind in (Annotated, float):
+        number, low, high = arguments or (float, 0, 1e18)
+        return number(value) if type(value) in (int, number) and low <= value <= high else None
+    if issubclass(kind, StrEnum):
+        return next((member for member in kind if member == value), None)
+    if issubclass(kind, Enum):
+        return kind.__members__.get(str(value).upper())
+    if type(value) is not kind or (kind is int and not 0 <= value < 1 << 64):
+        return None
+    # JSON can contain unpaired surrogates, which cannot be printed.
+    return value.encode(errors="replace").decode() if kind is str else value
+
+
+def _checked_fields(values: dict[str, Any], kind: Any, path: str) -> Any:
+    """Create the dataclass `kind`. A missing value without a default is treated as null."""
+    return kind(
+        **{
+            each.name: _checked(
+                values.get(each.name), _hints(kind)[each.name], f"{path}.{each.name}"
+            )
+            for each in fields(kind)
+            if each.name in values or each.default is each.default_factory is MISSING
+        }
+    )
+
+
+def _nested(described: dict[str, Any]) -> dict[str, Any]:
+    """Arrange the result of `describe_membership` like the fields of `Membership`."""
+    peers = described.get("peers", {})
+    if isinstance(peers, dict):
+        peers = {
+            key: peer | {"node_id": int(key)} if isinstance(peer, dict) else peer
+            for key, peer in peers.items()
+        }
+    return described | {"conf_state": described, "peers": peers}
+
+
+def _with_known_kind(problem: dict[str, Any]) -> dict[str, Any]:
+    """Treat a kind of a newer release like a problem of the program, so that readers show it."""
+    kind = problem.get("kind")
+    if isinstance(kind, str) and kind not in tuple(ProblemKind):
+        return problem | {"kind": ProblemKind.PROGRAM, "name": kind}
+    return problem
+
+
+@cache
+def _hints(kind: type) -> dict[str, Any]:
+    return get_type_hints(kind, include_extras=True)

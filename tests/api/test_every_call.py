@@ -1,0 +1,165 @@
+"""`bad_calls` covers the whole public API, except for calls with a documented reason."""
+
+from __future__ import annotations
+
+import inspect
+import pkgutil
+from collections.abc import Callable, Iterator
+from fnmatch import fnmatchcase
+from importlib import import_module
+from typing import Any, Final
+
+import pytest
+
+import raftify
+from tests.api.bad_calls import CLIENT, FUNCTIONS, LOG_READER, RAFT, WAIT
+
+#: The packages that programs import. WITHOUT_ROWS lists the other modules with an `__all__`.
+PACKAGES: Final = (
+    "raftify",
+    "raftify.extensions",
+    "raftify.client",
+    "raftify.config",
+    "raftify.storage",
+    "raftify.storage.rocksdb",
+)
+WITHOUT_ROWS: Final = {
+    "raftify.core": "called only by a driver; tested in tests/core/test_invalid_input.py",
+    "raftify.transport": "called by the node; programs connect with `create_client`",
+    "raftify.transport.services": "tested in tests/objects/json_calls",
+    "raftify.config.protection": "tested in tests/config/test_secret.py",
+    "raftify.api.replay": "tested in tests/objects/test_open_backup.py and tests/cli",
+    "raftify.cli.main": "tested in tests/cli",
+    "raftify.blocking": "passes its arguments to the asyncio API",
+    "raftify.testing*": "used only in tests, where any exception is sufficient",
+}
+ROWS: Final = {
+    *(f"Raft.{name}" for name in RAFT),
+    *(f"RaftServiceClient.{name}" for name in CLIENT),
+    *(f"Wait.{name}" for name in WAIT),
+    *(f"LogReader.{name}" for name in LOG_READER),
+    *FUNCTIONS,
+    # Tested in test_bad_calls.test_settings.
+    *("Config", "RaftConfig", "TlsConfig"),
+}
+#: Why a call has no row, by name or pattern.
+REASONS: Final = {
+    "Abstract*": "implemented by users, called by the node",
+    "PersistentStateMachine*": "implemented by users, called by the node",
+    "Table*": "created by a command or a read; tested in tests/objects/state",
+    **dict.fromkeys(["Index*", "Matches*", "index"], "tested in tests/objects/indexes"),
+    **dict.fromkeys(["HeldLock*", "LockHolder*", "Locks*"], "tested in tests/objects/locks"),
+    **dict.fromkeys(["Migration*", "each"], "tested in tests/objects/upgrades"),
+    **dict.fromkeys(["State", "StoredAs"], "checked with the class; tested in tests/objects"),
+    **dict.fromkeys(
+        ["Context.*", "Cron", "Effect*", "Scheduled*", "effect"], "tested in tests/objects/jobs"
+    ),
+    **dict.fromkeys(["open_backup", "BackupReader"], "tested in tests/objects/test_open_backup.py"),
+    "split_request": "gets the bytes that the node passes to a `Service`",
+    "Service*": "tested in test_service.py",
+    **dict.fromkeys(["Caller", "Leadership"], "created by the node"),
+    "Leadership.*": "tested in test_service.py",
+    "StreamingStateMachine*": "implemented by users, called by the node",
+    "StableStorage.*": "implemented by users, called by the node",
+    "LmdbStorage.*": "called by the node; tested in tests/storage",
+    "HeedStorage*": "another name of LmdbStorage",
+    **dict.fromkeys(["RawNode*", "Ready*"], WITHOUT_ROWS["raftify.core"]),
+    "MemStorage.*": "called by the node; tested in tests/storage",
+    "RocksDbStorage.*": "called by the node; tested in tests/storage",
+    "LmdbStorage": "created by its method `create`",
+    "MemStorage": "created by its method `create`",
+    "RocksDbStorage": "created by its method `create`",
+    "LogReader": "created by its method `open`",
+    "Raft.open": "tested in test_open.py",
+    "Raft": "created by its method `bootstrap`",
+    "RaftServiceClient": "created by `create_client`",
+    "Connect": "a type",
+    "NodeMonitor*": "created by `Raft` and `Node`",
+    **dict.fromkeys(
+        ["Node*", "Client*", "command", "query", "serve_http", "export_metrics"],
+        "tested in tests/objects/test_arguments.py",
+    ),
+    "Session*": "created by `session`; tested in tests/objects/test_arguments.py",
+    **dict.fromkeys(["Change*", "Context", "LeaderTask", "Wait", "Watch"], "a return value"),
+    "ClusterWatch": "a return value",
+    "BinaryWriter*": "a type",
+    "ArchiveReader.entries": "tested in tests/storage/test_log_archive.py",
+    "Address": "created by its method `parse`; otherwise a string, validated where it is used",
+    "ClusterJoinTicket": "a value, validated where it is used",
+    "ConfChangeSingle": "a value, validated where it is used",
+    "ConfChangeV2": "a value, validated where it is used",
+    "Peer": "a value, validated where it is used",
+    "ReservedId": "a value, validated where it is used",
+    "Problem*": "a value, validated where it is used",
+    "ClusterView": "a return value",
+    "Membership*": "a return value; its methods find nothing for an unknown id",
+    **dict.fromkeys(
+        ["*Metrics", "NodeReport", "ReportedEvent", "LatencyHistogram", "ReportedEntry", "Health"],
+        "a return value",
+    ),
+    "Peers.from_membership": "called only by nodes and clients",
+    "StoreIdentity": "a return value",
+    "WriteBatch": "created by the node",
+    "TlsConfig.*": "called only by the node, with valid settings",
+}
+
+
+def public_callables(package: str) -> Iterator[tuple[str, Callable[..., Any]]]:
+    """Yield every function and class of a package's `__all__`, and every method of the classes."""
+    module = import_module(package)
+    for name in module.__all__:
+        found = getattr(module, name)
+        if inspect.isclass(found):
+            if not issubclass(found, int | str | Exception) or name in ("Address", "ReservedId"):
+                yield name, found  # enums have no public constructor
+            for method in dir(found):
+                owner = next(c for c in found.__mro__ if method in vars(c) or c is object)
+                held = vars(owner).get(method)
+                function = getattr(held, "__func__", held)
+                is_ours = inspect.isfunction(function) and function.__module__.startswith("raftify")
+                if is_ours and not method.startswith("_"):
+                    yield f"{name}.{method}", getattr(found, method)
+        elif callable(found):
+            yield name, found
+
+
+def needs_no_row(name: str, function: Callable[..., Any]) -> bool:
+    """Return True if the call has no parameters, or if REASONS contains it."""
+    if any(fnmatchcase(name, pattern) for pattern in REASONS):
+        return True
+    return not [p for p in inspect.signature(function).parameters if p != "self"]
+
+
+def test_every_public_call_has_a_row_or_a_reason() -> None:
+    missing = {
+        name
+        for package in PACKAGES
+        for name, function in public_callables(package)
+        if name not in ROWS and not needs_no_row(name, function)
+    }
+    assert missing == set()
+
+
+@pytest.mark.slow
+def test_all_packages_with_public_names_are_listed() -> None:
+    with_public_names = {
+        module.name
+        for module in pkgutil.walk_packages(raftify.__path__, "raftify.")
+        if hasattr(import_module(module.name), "__all__")
+    }
+    exempt = {
+        name
+        for name in with_public_names
+        if any(fnmatchcase(name, pattern) for pattern in WITHOUT_ROWS)
+    }
+    assert with_public_names - exempt == set(PACKAGES) - {"raftify"}
+
+
+def test_all_reasons_are_used() -> None:
+    names = {name for package in PACKAGES for name, _ in public_callables(package)}
+    assert [p for p in REASONS if not any(fnmatchcase(name, p) for name in names)] == []
+
+
+def test_all_kinds_of_calls_are_found() -> None:
+    names = {name for package in PACKAGES for name, _ in public_callables(package)}
+    assert {"create_client", "Config.load", "RocksDbStorage.create", "Raft.propose"} <= names

@@ -1,0 +1,114 @@
+"""Nodes and clients across event loops, threads and processes work, or say why they do not."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftify.errors import ConfigError
+from tests.support.local_cluster import LocalCluster, LocalNode
+from tests.support.programs import program, without_fork_notices
+
+pytestmark = pytest.mark.real
+
+needs_fork = pytest.mark.skipif(not hasattr(os, "fork"), reason="needs fork")
+FORKED = "this process was forked from the one that uses it"
+
+
+async def run(function: str, argument: object) -> dict[str, str]:
+    """Run a function of `process_program.py`; return its results by name."""
+    module = "tests.api.process_program"
+    async with program("-m", module, function, str(argument)) as process, asyncio.timeout(60):
+        output, _ = await process.communicate()
+    assert process.returncode == 0, output.decode()
+    lines = without_fork_notices(output.decode()).splitlines()
+    assert all(": " in line for line in lines), output.decode()
+    return dict(line.split(": ", 1) for line in lines)
+
+
+@pytest.mark.slow
+async def test_one_client_in_several_calls_of_asyncio_run(node: LocalNode) -> None:
+    """The second call failed or waited forever. gRPC must not log exceptions either."""
+    assert await run("many_runs", node.address) == {"results": "20"}
+
+
+async def test_a_client_in_another_thread(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path) as cluster:
+        node = await cluster.bootstrap()
+        results = await run("client_of_another_thread", node.address)
+    assert results.keys() == {"thread", "get_peers"}
+    for result in results.values():
+        assert result.startswith("ConfigError: ")
+        assert "another event loop uses this client, and is still running" in result
+
+
+@needs_fork
+async def test_clients_after_a_fork(tmp_path: Path) -> None:
+    """A client that was used before the fork waited until its timeout."""
+    async with LocalCluster(tmp_path) as cluster:
+        node = await cluster.bootstrap()
+        results = await run("forked_clients", node.address)
+    assert results["unused"].startswith("b'e:")
+    for name in ("used", "get_peers"):
+        assert results[name].startswith(f"ConfigError: gRPC is not available: {FORKED}")
+    assert results["exit code"] == "0"
+
+
+@pytest.mark.slow
+@needs_fork
+async def test_a_node_after_a_fork_and_in_a_program_with_child_processes(tmp_path: Path) -> None:
+    """A forked process waited forever. Up to a quarter of the other child processes crashed."""
+    results = await run("node", tmp_path)
+    assert results.pop("exit code") == "0"
+    assert results.pop("parent") == "b'e:1'"
+    assert results.pop("subprocess") == "{0: 100}"
+    assert len(results) == 10
+    for name, result in results.items():
+        kind = {"storage": "StorageError", "close": "StorageError", "new client": "ConfigError"}
+        assert result.startswith(f"{kind.get(name, 'NodeStopped')}: "), (name, result)
+        assert FORKED in result
+
+
+async def test_calls_from_a_thread_without_an_event_loop(tmp_path: Path) -> None:
+    """They raised RuntimeError: no running event loop."""
+    async with LocalCluster(tmp_path) as cluster:
+        raft = (await cluster.bootstrap()).raft
+        calls = (lambda: raft.propose_nowait(b"e"), lambda: raft.on_leader_change(print))
+        for call in calls:
+            with pytest.raises(ConfigError, match="run_coroutine_threadsafe"):
+                await asyncio.to_thread(call)
+        loop = asyncio.get_running_loop()
+
+        def propose() -> bytes:
+            return asyncio.run_coroutine_threadsafe(raft.propose(b"e"), loop).result(20)
+
+        assert await asyncio.to_thread(propose) == b"e:1"
+
+
+FORKED_SESSION = """
+import asyncio, os
+from raftify import ConfigError, Session
+
+async def propose(data, timeout):
+    return b"\\1"
+
+session = Session(propose, 1)
+asyncio.run(session.propose(b"first"))
+if not os.fork():
+    try:
+        asyncio.run(session.propose(b"second"))
+    except ConfigError:
+        os._exit(0)
+    os._exit(1)
+assert os.wait()[1] == 0
+"""
+
+
+@pytest.mark.slow
+def test_a_forked_process_cannot_use_the_numbers_of_a_session() -> None:
+    subprocess.run([sys.executable, "-c", FORKED_SESSION], check=True)

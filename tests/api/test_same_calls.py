@@ -1,0 +1,41 @@
+"""`Raft` and `RaftServiceClient` have the same parameters and results for the same calls."""
+
+from __future__ import annotations
+
+from inspect import Signature, signature
+
+import pytest
+
+from raftify import Raft, RaftServiceClient
+from tests.api.bad_calls import public_calls
+
+#: The parameters that only one class has, with the reason.
+ONLY_ON_NODE = {
+    "propose": {"term", "wait_for_apply"},  # they refer to the local node
+    "request_id": {"peer_addr", "secret", "insecure", "config"},  # see `create_client`
+    "inspect": {"decoder"},  # a client receives no log entries
+}
+ONLY_ON_CLIENT = {
+    "send_message": {"store_id"},  # a client must prove that it is the sender
+    "query": {"can_crash"},  # a node sends its query to no other member
+    **{name: {"timeout"} for name in ("get_peers", "inspect", "metrics")},  # a node does not wait
+}
+
+
+def without(method: Signature, names: set[str]) -> Signature:
+    assert names <= method.parameters.keys()
+    kept = [p for p in method.parameters.values() if p.name not in {"self", *names}]
+    return method.replace(parameters=kept)
+
+
+@pytest.mark.parametrize("name", sorted(public_calls(Raft).keys() & dir(RaftServiceClient)))
+def test_a_call_of_both_classes_has_one_signature(name: str) -> None:
+    node, client = (signature(getattr(kind, name)) for kind in (Raft, RaftServiceClient))
+    shared = without(node, ONLY_ON_NODE.get(name, set()))
+    assert shared == without(client, ONLY_ON_CLIENT.get(name, set()))
+
+
+def test_the_other_calls_of_the_client_are_no_renamed_calls_of_a_node() -> None:
+    own = {"addresses", "close", "get_cluster_view", "read_state", "set_peers"}
+    own |= {"check_streams", "lacks_isolation", "request", "require_program", "stream"}
+    assert public_calls(RaftServiceClient).keys() - dir(Raft) == own

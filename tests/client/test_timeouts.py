@@ -1,0 +1,101 @@
+"""Calls use the whole timeout of their caller, and their errors name this timeout."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable
+from copy import copy
+
+import pytest
+
+from raftify import Client, Config, create_client
+from raftify.errors import NoLeader, RaftifyError
+from raftify.errors.timeouts import name_timeout, timed_out
+from raftify.testing.simulation import SimulatedCluster
+from raftify.testing.simulation.cluster import virtual_time
+from raftify.wire.codec import decode_error, encode_error
+from tests.support.fake_cluster import FakeCluster
+from tests.support.machines import PlainTally, Tally
+from tests.support.ports import free_address
+from tests.support.simulation import follower, simulated
+from tests.support.states import Bank
+
+
+async def seconds_in_error(call: Awaitable[object]) -> set[str]:
+    with pytest.raises(RaftifyError) as raised:
+        await call
+    return set(re.findall(r"within (\S+) s", str(raised.value)))
+
+
+@simulated()
+async def test_a_session_names_the_timeout_of_its_caller(cluster: SimulatedCluster[Tally]) -> None:
+    async with cluster.client() as client:
+        session = client.session()
+        await session.propose(b"a")
+        for node in cluster.running():
+            node.stall()
+            asyncio.get_running_loop().call_later(0.3, node.crash)
+        assert await seconds_in_error(session.propose(b"b", timeout=3)) == {"3"}
+
+
+@pytest.mark.slow
+@simulated(machine=PlainTally)
+async def test_later_steps_name_the_timeout_of_the_caller(cluster: SimulatedCluster) -> None:
+    node = await follower(cluster)
+    node.apply_latency = 20
+    assert await seconds_in_error(node.raft.propose(b"a", timeout=3)) == set()
+    assert await seconds_in_error(node.raft.read_index(timeout=3)) == {"3"}
+    async with cluster.client() as client:
+        assert await seconds_in_error(client.add_learner(9, "absent:1", timeout=7)) == {"7"}
+        for each in cluster.running():
+            each.apply_latency = 20
+        await seconds_in_error(client.propose(b"b", timeout=1))
+        assert await seconds_in_error(client.query(b"a", timeout=3)) == {"3"}
+        assert await seconds_in_error(client.query(b"a", timeout=3, stale=True)) == {"3"}
+
+
+def test_only_the_timeout_of_a_step_is_replaced_also_across_the_wire() -> None:
+    fixed = "; no connection within 2 s"
+    error = timed_out("no result", 0.0470527, fixed)
+    assert str(error) == f"no result within 0.0470527 s{fixed}"
+    received = decode_error(encode_error(error))
+    assert str(received) == f"no result within the timeout{fixed}"
+    assert str(copy(name_timeout(received, 3))) == f"no result within 3 s{fixed}"
+    assert str(name_timeout(NoLeader(fixed), 3)) == fixed
+
+
+@virtual_time
+async def test_a_repeatable_call_can_use_the_whole_timeout() -> None:
+    """Before, each attempt ended after `Config.request_timeout`."""
+    cluster = FakeCluster(1)
+    async with cluster.client(timeout=10) as client:
+        await client.propose(b"a")
+        cluster.nodes[1].delay = 7
+        assert await client.read_index() == 1
+
+
+@pytest.mark.slow
+@simulated(machine=PlainTally)
+async def test_a_timeout_blames_no_member_that_was_not_asked(cluster: SimulatedCluster) -> None:
+    async with cluster.client() as client:
+        await client.propose(b"a")
+        for node in cluster.running():
+            node.apply_latency = 20
+        await seconds_in_error(client.propose(b"b", timeout=1))
+        await client.get_peers()  # the client knows the leader again, so no search follows
+        await asyncio.sleep(2)
+        with pytest.raises(RaftifyError, match="no response within 3 s") as raised:
+            await client.query(b"a", timeout=3)
+    assert "the machine is down" not in str(raised.value)
+
+
+@pytest.mark.real
+async def test_a_client_has_the_timeouts_of_its_config() -> None:
+    config = Config(proposal_timeout=0.02, conf_change_request_timeout=0.03)
+    async with create_client(free_address(), config=config) as client:
+        assert "0.02" in await seconds_in_error(client.propose(b"a"))
+        assert "0.03" in await seconds_in_error(client.leave_joint())
+        assert "0.03" in await seconds_in_error(client.transfer_leader())
+    async with Client(Bank, cluster=free_address(), config=config) as bank:
+        assert "0.02" in await seconds_in_error(bank.read(Bank.balance, "ann"))

@@ -1,0 +1,97 @@
+"""OwnMembership: probe messages, store ids, and the search for the leader."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Sequence
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftify.cluster.own_membership import OwnMembership
+from raftify.concurrency.tasks import BackgroundTasks
+from raftify.config import Config
+from raftify.core.config import RaftConfig
+from raftify.core.types import Message
+from raftify.peers import Membership, Peer, Peers
+from raftify.testing.fault_injection.kv_store import Store
+from raftify.testing.simulation import SimulatedCluster, simulate
+
+
+class RecordingTransport:
+    def __init__(self) -> None:
+        self.sent: list[Message] = []
+
+    def send(self, messages: Sequence[Message]) -> None:
+        self.sent += messages
+
+
+def make_monitor(transport: RecordingTransport, store_id: str = "own") -> OwnMembership:
+    peers = Peers([Peer(1, "a:1", store_id=store_id), Peer(2, "b:1"), Peer(3, "c:1")])
+    state: Any = SimpleNamespace(
+        node_id=1,
+        address="a:1",
+        name="",
+        term=1,
+        leader_id=0,
+        identity=SimpleNamespace(store_id=store_id),
+        peer_address="",
+        membership=Membership.of(peers, index=1),
+    )
+    context: Any = SimpleNamespace(
+        state=state,
+        transport=transport,
+        raw=SimpleNamespace(promotable=True),
+        addresses=SimpleNamespace(),
+        config=Config(),
+        background=BackgroundTasks(logging.getLogger("test")),
+        logger=logging.getLogger("test"),
+    )
+    leader: Any = None
+    return OwnMembership(context, leader)
+
+
+def test_rejections_cause_at_most_one_probe_per_tick() -> None:
+    """Without the limit, each rejection caused the next one and kept the event loop busy."""
+    transport = RecordingTransport()
+    monitor = make_monitor(transport)
+    for _ in range(5):
+        monitor.contact_members_soon()
+    assert transport.sent == []
+    monitor.on_tick()
+    assert sorted(message.to for message in transport.sent) == [1, 2, 3]
+    monitor.on_tick()
+    assert len(transport.sent) == 3
+
+
+def test_the_store_id_is_announced_to_every_member_repeatedly() -> None:
+    """Until the log has the store id, each member must record the proof (decision 19)."""
+    transport = RecordingTransport()
+    monitor = make_monitor(transport, store_id="")
+    monitor.on_tick()
+    assert [message.to for message in transport.sent] == [2, 3]
+    for _ in range(Config().raft_config.election_tick - 1):
+        monitor.on_tick()
+    assert [message.to for message in transport.sent] == [2, 3, 2, 3]
+
+
+@pytest.mark.slow
+def test_a_node_without_contact_to_the_leader_does_not_depose_it() -> None:
+    """Without pre-votes, the node's term increases with each campaign, and the others ignore it.
+    After it has found the leader, its probe must not have this term."""
+
+    async def scenario(cluster: SimulatedCluster) -> None:
+        await cluster.start(3)
+        leader = await cluster.leader()
+        isolated = next(node for node in cluster.nodes.values() if node is not leader)
+        term = leader.runtime.state.term
+        cluster.network.cut(leader.name, isolated.name)
+        await asyncio.sleep(60)
+        assert isolated.runtime.state.term > term + 3
+        assert leader.runtime.state.is_leader
+        assert leader.runtime.state.term == term
+
+    config = Config(raft_config=RaftConfig(pre_vote=False, heartbeat_tick=3))
+    simulate(scenario, machine=Store, config=config, timeout=120)

@@ -1,0 +1,293 @@
+"""Backups of real nodes, and the clusters that are restored from them."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from examples.sqlite_counters import Increment, SqliteCounters
+from raftify import Client, Config, Locks, Node, Raft, Table, TlsConfig, command, query
+from raftify.callers import REQUEST, SESSION_PREFIX
+from raftify.core.types import ConfChangeSingle, ConfChangeTransition, ConfChangeType, ConfChangeV2
+from raftify.errors import ChangesLost, DeadlineExceeded, PeerRejected, SessionExpired
+from raftify.peers import Peer
+from raftify.sessions import OPEN_ENTRY
+from raftify.storage import LogReader
+from raftify.transport.connection.authority import Authority
+from raftify.transport.outgoing.remote_node import GrpcRemoteNode
+from raftify.wire.records import encode_peers
+from tests.support.cli_process import CliProcess
+from tests.support.ports import free_address
+
+pytestmark = [pytest.mark.real, pytest.mark.slow]
+
+INCREMENT = Increment("a").encode()
+
+
+class Machines:
+    """Starts nodes with a persistent state machine. `name` selects their data."""
+
+    def __init__(self, path: Path, stack: AsyncExitStack, cli: CliProcess) -> None:
+        self.path, self.stack, self.cli = path, stack, cli
+        self.file = path / "backup"
+        self.addresses = [free_address() for _ in range(3)]
+
+    async def start(
+        self, name: str, address: str, backend: Any = "lmdb", **settings: Any
+    ) -> Raft[SqliteCounters]:
+        opening = Raft.open(
+            SqliteCounters(self.path / f"{name}.sqlite"),
+            address=address,
+            cluster=self.addresses,
+            data_dir=self.path / name,
+            backend=backend,
+            config=Config(tick_interval=0.05, **settings),
+        )
+        return await self.stack.enter_async_context(opening)
+
+    async def start_all(self, name: str, **settings: Any) -> list[Raft[SqliteCounters]]:
+        nodes = [
+            await self.start(f"{name}{i}", a, **settings) for i, a in enumerate(self.addresses)
+        ]
+        for node in nodes:
+            await node.ready(timeout=60)
+        return nodes
+
+    async def run(self, *arguments: object) -> Any:
+        code, out, err = await self.cli.run(*arguments, "--json")
+        assert code == 0, err
+        return json.loads(out)
+
+    async def restore(self, name: str, address: str, *options: str) -> Any:
+        directory = f"--data-dir={self.path / name}"
+        return await self.run("restore", self.file, directory, f"--address={address}", *options)
+
+
+@pytest.fixture
+async def machines(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Machines]:
+    monkeypatch.setattr("raftify.cluster.bootstrap._LISTEN", 0.5)
+    async with CliProcess() as cli, AsyncExitStack() as stack:
+        yield Machines(tmp_path, stack, cli)
+
+
+async def until(condition: Callable[[], object]) -> None:
+    async with asyncio.timeout(60):
+        while not condition():  # noqa: ASYNC110 - the state of several nodes
+            await asyncio.sleep(0.05)
+
+
+@pytest.mark.parametrize(("old", "new"), [("lmdb", "rocksdb"), ("rocksdb", "lmdb")])
+async def test_a_restore_with_the_other_backend(machines: Machines, old: str, new: str) -> None:
+    first, second, _ = await machines.start_all("old", backend=old)
+    await second.propose(INCREMENT)
+    await second.make_snapshot()
+    await first.propose(INCREMENT)
+    saved = await machines.run("backup", machines.addresses[1], machines.file)
+    await first.propose(INCREMENT)
+    await machines.stack.aclose()
+    restored = await machines.restore("new0", machines.addresses[0], f"--backend={new}")
+    assert restored["predecessor_uids"] == [saved["cluster_uid"]] != [restored["cluster_uid"]]
+    first, *others = await machines.start_all("new", backend=new)
+    await until(lambda: all(len(n.metrics().membership.conf_state.voters) == 3 for n in others))
+    await first.quit()
+    assert await others[0].propose(INCREMENT) == b"3"
+    assert others[0].metrics().term > saved["term"] + 10**9
+
+
+async def test_requests_that_are_repeated_after_a_restore(machines: Machines) -> None:
+    def request(session: bytes, number: int) -> bytes:
+        return REQUEST.pack(SESSION_PREFIX, int.from_bytes(session), number, 0) + INCREMENT
+
+    del machines.addresses[1:]
+    (old,) = await machines.start_all("old")
+    session = await old.propose(OPEN_ENTRY)
+    await old.propose(request(session, 0))
+    await old.make_snapshot()
+    await old.propose(request(session, 1))
+    await machines.run("backup", machines.addresses[0], machines.file)
+    await old.propose(request(session, 2))
+    lost = [await old.propose(OPEN_ENTRY) for _ in range(10)]
+    await machines.stack.aclose()
+    await machines.restore("new0", machines.addresses[0])
+    (new,) = await machines.start_all("new")
+    assert await new.propose(INCREMENT) == b"3"
+    # The first result is in the snapshot, the second in the log. The third request was lost.
+    assert [await new.propose(request(session, n)) for n in range(3)] == [b"1", b"2", b"4"]
+    # A client of a lost session must not receive the results of a new one.
+    assert await new.propose(OPEN_ENTRY) not in lost
+    with pytest.raises(SessionExpired):
+        await new.propose(request(lost[0], 0))
+
+
+async def test_a_backup_contains_no_store_ids(machines: Machines) -> None:
+    del machines.addresses[1:]
+    (node,) = await machines.start_all("old")
+    # A running learner would cause a snapshot, which replaces these entries in the backup.
+    peer = Peer(2, free_address(), store_id="secret of the learner")
+    add = ConfChangeSingle(ConfChangeType.ADD_LEARNER_NODE, 2)
+    await node.change_config(ConfChangeV2(changes=(add,), context=encode_peers([peer])))
+    remote = GrpcRemoteNode(machines.addresses[0], Config())
+    machines.stack.push_async_callback(remote.close)
+    await remote.request_id(free_address(), "secret of a reservation", timeout=30)
+    await machines.run("backup", machines.addresses[0], machines.file)
+    await machines.stack.aclose()
+    with LogReader.open(machines.path / "old0") as log:
+        store_ids = [peer.store_id.encode() for peer in log.membership.peers.values()]
+        assert log.snapshot.metadata.index == 1
+        assert sum(b"secret" in entry.data + entry.context for entry in log.entries()) == 2
+    assert not any(store_id in machines.file.read_bytes() for store_id in (*store_ids, b"secret"))
+
+
+async def test_a_backup_during_a_joint_configuration(machines: Machines) -> None:
+    first, *_ = await machines.start_all("old")
+    remove = ConfChangeSingle(ConfChangeType.REMOVE_NODE, first.metrics().node_id)
+    await first.change_config(ConfChangeV2(ConfChangeTransition.EXPLICIT, (remove,)))
+    await first.propose(INCREMENT)
+    await until(lambda: first.metrics().membership.conf_state.voters_outgoing)
+    await machines.run("backup", machines.addresses[0], machines.file)
+    await machines.stack.aclose()
+    await machines.restore("new0", machines.addresses[0])
+    *_, last = await machines.start_all("new")
+    assert await last.propose(INCREMENT) == b"2"
+    await until(lambda: len(last.metrics().membership.conf_state.voters) == 3)
+
+
+async def test_snapshots_during_a_backup(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftify.node.backups._CHUNK_BYTES", 64)
+    del machines.addresses[1:]
+    (node,) = await machines.start_all("old", snapshot_keep_entries=0)
+    remote = GrpcRemoteNode(machines.addresses[0], Config())
+    machines.stack.push_async_callback(remote.close)
+    await node.propose(INCREMENT)
+    await node.make_snapshot()
+    await node.propose_many([INCREMENT] * 49)
+    chunk = await remote.backup("", timeout=30)
+    data = chunk.data
+    while len(data) != chunk.total_bytes:
+        if len(data) < 2000:
+            await node.propose(INCREMENT)
+            await node.make_snapshot()
+        chunk = await remote.backup(chunk.backup_id, timeout=30)
+        data += chunk.data
+    machines.file.write_bytes(data)
+
+    (snapshot,) = (machines.path / "old0" / "snapshots").iterdir()
+    snapshot.write_bytes(bytes(snapshot.stat().st_size))
+    code, _, error = await machines.cli.run("backup", machines.addresses[0], machines.file)
+    assert (code, "is corrupted" in error) == (1, True)
+    await until(lambda: not snapshot.exists())
+
+    await machines.stack.aclose()
+    await machines.restore("new0", machines.addresses[0])
+    assert await (await machines.start_all("new"))[0].propose(INCREMENT) == b"51"
+
+
+async def test_a_drill_with_the_production_list(machines: Machines) -> None:
+    production, address = await machines.start_all("old"), free_address()
+    await production[0].propose(INCREMENT)
+    await machines.run("backup", machines.addresses[0], machines.file)
+    command = ("restore", machines.file, f"--data-dir={machines.path / 'drill'}")
+    code, _, error = await machines.cli.run(*command, f"--address={address}")
+    assert (code, "has a leader" in error) == (1, True)
+    await machines.restore("drill", address, "--force")
+    drill = await machines.start("drill", address)
+    with pytest.raises(DeadlineExceeded, match="another cluster with the same name"):
+        await drill.ready(timeout=5)
+    await production.pop(0).quit()  # a machine that loses its disk must not join the drill
+    production.append(await machines.start("replaced", machines.addresses[0]))
+    await production[2].ready(timeout=60)
+    assert [await node.propose(INCREMENT) for node in production] == [b"2", b"3", b"4"]
+    assert len(drill.metrics().membership.peers) == 1
+
+    await drill.quit()
+    machines.addresses = [address]  # as the guide says
+    drill = await machines.start("drill", address)
+    assert await drill.propose(INCREMENT, timeout=30) == b"2"
+    assert await production[0].propose(INCREMENT) == b"5"
+
+
+async def test_old_members_stop_after_a_restore(machines: Machines) -> None:
+    await (await machines.start_all("old"))[0].propose(INCREMENT)
+    await machines.run("backup", machines.addresses[1], machines.file)
+    await machines.stack.aclose()
+    await machines.restore("new", machines.addresses[0])
+    new = await machines.start("new", machines.addresses[0])
+    await new.ready(timeout=60)
+
+    async def run_old(i: int) -> None:
+        other = Machines(machines.path, AsyncExitStack(), machines.cli)
+        other.addresses = machines.addresses
+        with pytest.raises(PeerRejected, match="was recovered"):  # noqa: PT012
+            async with asyncio.timeout(60), other.stack:
+                await other.start(f"old{i}", machines.addresses[i])
+                await asyncio.Event().wait()
+
+    await asyncio.gather(run_old(1), run_old(2))
+    assert await new.propose(INCREMENT, timeout=60) == b"2"
+
+
+async def test_machines_with_other_certificates(machines: Machines) -> None:
+    """The machine "two" restores at the old address of "one", which joins at another address."""
+    authority = Authority.create(machines.path / "certs")
+    one, two = (TlsConfig(directory=authority.issue(name, "member")) for name in ("one", "two"))
+    del machines.addresses[1:]
+    await (await machines.start_all("old", tls=one))[0].propose(INCREMENT)
+    command = ("backup", machines.addresses[0], machines.file, "--certs")
+    code, _, error = await machines.cli.run(*command, authority.issue("app", "client"))
+    assert (code, "`--role admin`" in error) == (1, True)
+    await machines.run(*command, authority.issue("operator", "admin"))
+    await machines.stack.aclose()
+    await machines.restore("new", machines.addresses[0])
+    await machines.start("new", machines.addresses[0], tls=two)
+    joined = await machines.start("joined", free_address(), tls=one)
+    await joined.ready(timeout=60)
+    assert await joined.propose(INCREMENT) == b"2"
+    await until(
+        lambda: {p.name for p in joined.metrics().membership.peers.values()} == {"one", "two"}
+    )
+
+
+class Numbers(Locks):
+    values: Table[str, int]
+
+    @command
+    def put(self, name: str, value: int) -> None:
+        self.values[name] = value
+
+    @query
+    def get(self, name: str) -> int | None:
+        return self.values.get(name)
+
+
+async def test_fencing_tokens_exceed_those_of_lost_clusters(machines: Machines) -> None:
+    """One client runs all the time. The second restore uses an older backup than the first."""
+    address = machines.addresses[0]
+    files = [machines.path / "older", machines.path / "newer"]
+    tokens = []
+    async with Client(Numbers, cluster=address) as client:
+        for count in range(3):
+            if count:
+                machines.file = files.pop()
+                await machines.restore(str(count), address)
+            data = machines.path / str(count)
+            async with Node(Numbers, address=address, cluster=address, data_dir=data) as node:
+                await node.raft.ready(timeout=60)
+                for file in files if count == 0 else ():
+                    await client.call(Numbers.put, file.name, 1)
+                    await machines.run("backup", address, file)
+                assert await client.read(Numbers.get, "newer") == (1 if count < 2 else None)
+                async with client.lock("report") as lease:
+                    tokens.append(lease.token)
+                if count:
+                    # The lost cluster could have given out many further tokens.
+                    assert tokens[-2] + 1000 < tokens[-1]
+                    with pytest.raises(ChangesLost):
+                        await anext(await client.watch(after=tokens[-2]))

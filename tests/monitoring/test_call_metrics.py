@@ -1,0 +1,126 @@
+"""The metrics show what callers see, and what the members measure."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftify import Raft, create_client
+from raftify.errors import RaftifyError, RejectEntry
+from raftify.extensions import Service
+from raftify.monitoring.prometheus import _samples
+from raftify.testing.simulation import LinkConditions, SimulatedCluster
+from raftify.transport.interface import Health
+from tests.support.local_cluster import LocalCluster
+from tests.support.machines import PlainTally
+from tests.support.simulation import FEW_HEARTBEATS, simulated
+
+
+def value(raft: Raft[Any], name: str, **wanted: str) -> float:
+    """Return the sum of the series that have these labels."""
+    samples = _samples(Health("", "", ""), raft.inspect())
+    found = [v for n, end, labels, v in samples if n + end == name and labels == labels | wanted]
+    assert found, name
+    return sum(found)
+
+
+class Machine(PlainTally):
+    def apply(self, data: bytes) -> bytes:  # type: ignore[override]  # a plain function
+        if data == b"bad":
+            raise RejectEntry("bad")
+        return super().apply(data)
+
+    def query(self, data: bytes) -> bytes:
+        return data
+
+
+class Forwarder:
+    """A service that appends each request."""
+
+    def __init__(self, raft: Raft[Any]) -> None:
+        self._raft = raft
+
+    def request(self, data: bytes, _caller: object, _deadline: float) -> Awaitable[bytes]:
+        return self._raft.extension.leadership(self._raft.metrics().term).append(data)
+
+
+CALLS: dict[str, tuple[str, Callable[[Raft[Any]], Awaitable[object]]]] = {
+    "propose": ("write", lambda raft: raft.propose(b"x", timeout=2)),
+    "many": ("write", lambda raft: raft.propose_many([b"y"], timeout=2)),
+    "request": ("write", lambda raft: raft.extension.request(b"z", timeout=2)),
+    "query": ("read", lambda raft: raft.query(b"", timeout=2)),
+    "stale": ("read", lambda raft: raft.query(b"", timeout=2, stale=True)),
+}
+
+
+@pytest.mark.parametrize("node_id", [1, 2], ids=["leader", "follower"])
+@pytest.mark.parametrize("name", CALLS)
+@simulated(machine=Machine, raft_config=FEW_HEARTBEATS)
+async def test_a_call_that_waits_for_the_state_machine_is_slow_and_fails(
+    cluster: SimulatedCluster, name: str, node_id: int
+) -> None:
+    (kind, call), node, leader = CALLS[name], cluster.nodes[node_id], cluster.nodes[1]
+    await cluster.converge()
+    leader.raft.extension.serve(Service(request=Forwarder(leader.raft).request))
+    node.stall(disk=False)
+    with node.raft.monitor.measure_latencies(), leader.raft.monitor.measure_latencies():
+        (error,) = await asyncio.gather(call(node.raft), return_exceptions=True)
+    node.unstall()
+    assert isinstance(error, RaftifyError)
+    assert value(node.raft, "call_errors_total", call=kind, error=type(error).__name__) == 1
+    assert value(node.raft, "call_errors_total") == 1
+    assert value(node.raft, f"{kind}_duration_seconds_sum") == pytest.approx(2, abs=0.2)
+    assert value(leader.raft, "commit_duration_seconds_sum") < 0.1
+    assert value(leader.raft, f"{kind}_duration_seconds_count") == (node is leader)
+
+
+@simulated(1, machine=Machine)
+async def test_a_burst_is_one_sample_and_each_error_counts(cluster: SimulatedCluster) -> None:
+    raft = (await cluster.leader()).raft
+    with raft.monitor.measure_latencies():
+        entries = [b"good", *[b"bad"] * 20]
+        await asyncio.gather(*map(raft.propose, entries), return_exceptions=True)
+    assert value(raft, "write_duration_seconds_count") == 1
+    assert value(raft, "call_errors_total", error="RejectEntry") == 20
+
+
+@simulated(raft_config=FEW_HEARTBEATS)
+async def test_the_measurements_of_members(cluster: SimulatedCluster) -> None:
+    raft, slow = cluster.nodes[1].raft, cluster.nodes[3]
+    runtime: Any = cluster.nodes[2].runtime
+    runtime.wall_clock_offset = 60
+    cluster.network.set_link("n1", "n2", LinkConditions(delay=0.02))
+    slow.stall()
+    await raft.propose(b"x")
+    await asyncio.sleep(7)
+    assert value(slow.raft, "disk_flush_seconds") > 5
+    assert value(raft, "peer_round_trip_seconds", peer_id="2") == pytest.approx(0.02, abs=0.005)
+    assert value(raft, "peer_clock_offset_seconds", peer_id="2") == pytest.approx(60, abs=0.1)
+    assert value(raft, "degraded", peer=slow.address, kind="disk") == 1
+    assert value(raft, "degraded", peer_id="2", kind="clock") == 1
+    assert value(raft, "degraded") == 2
+    slow.unstall()
+
+
+@pytest.mark.real
+async def test_the_calls_of_a_client_count_once(tmp_path: Path) -> None:
+    async with LocalCluster(tmp_path, Machine) as cluster:
+        await cluster.static(2)
+        leader = await cluster.leader()
+        raft, other = leader.raft, next(n.raft for n in cluster.nodes.values() if n is not leader)
+        with raft.monitor.measure_latencies():
+            await other.propose(b"forwarded")
+            await other.query(b"")
+            assert not value(raft, "write_duration_seconds_count")
+            assert not value(raft, "read_duration_seconds_count")
+            async with await create_client(leader.address) as client:
+                with pytest.raises(RejectEntry):
+                    await client.propose(b"bad")
+                await client.query(b"")
+        assert value(raft, "write_duration_seconds_count") == 1
+        assert value(raft, "read_duration_seconds_count") == 1
+        assert value(raft, "call_errors_total", call="write", error="RejectEntry") == 1

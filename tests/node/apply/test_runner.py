@@ -1,0 +1,344 @@
+"""StateMachineRunner: interrupted calls, and calls that must not overlap."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from typing import BinaryIO
+from unittest.mock import Mock, patch
+
+import pytest
+
+from raftify.callers import REQUEST, SESSION_PREFIX
+from raftify.concurrency.threads import Executors, ThreadWorker
+from raftify.core.types import ConfState, SnapshotMetadata
+from raftify.errors import (
+    NodeStopped,
+    ProposalDropped,
+    StateDiverged,
+    StateMachineError,
+    StorageFull,
+)
+from raftify.node.apply.runner import StateMachineRunner
+from raftify.objects.store.replica import Replica
+from raftify.sessions import OPEN_ENTRY, SessionTable
+from raftify.state_machine import BinaryWriter, PersistentStateMachine, StreamingStateMachine
+from tests.support.machines import PlainTally, Tally
+
+
+class Gated(Tally):
+    """Waits in `apply` until the test sets `gate`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.started = asyncio.Event()
+        self.gate = asyncio.Event()
+
+    async def apply(self, data: bytes) -> bytes:
+        result = await super().apply(data)
+        self.started.set()
+        await self.gate.wait()
+        return result
+
+
+class FailingSink:
+    """Fails the test if a snapshot is written."""
+
+    def write(self, data: bytes, /) -> int:
+        raise AssertionError("an inconsistent state was written")
+
+    def finish(self) -> tuple[str, int, int]:
+        raise AssertionError
+
+    def abort(self) -> None: ...
+
+
+def executors(worker: ThreadWorker) -> Executors:
+    """Return executors that share one thread."""
+    return Executors(worker, worker, worker)
+
+
+def metadata() -> SnapshotMetadata:
+    return SnapshotMetadata(ConfState(voters=(1,)), 1, 1)
+
+
+async def test_no_snapshot_after_a_cancelled_apply() -> None:
+    """It could contain an entry after its index, which would be applied again after a restart."""
+    worker, machine = ThreadWorker("test"), Gated()
+    runner = StateMachineRunner(machine, executors(worker))
+    applying = asyncio.create_task(runner.apply(1, [b"a", b"b"]))
+    await machine.started.wait()
+    applying.cancel()
+    await asyncio.wait([applying])
+    with pytest.raises(NodeStopped, match="in the middle of an entry"):
+        await runner.snapshot(metadata, FailingSink())
+    await worker.close()
+
+
+@pytest.mark.parametrize("make_machine", [Tally, PlainTally])
+async def test_no_snapshot_after_an_exception_in_apply(
+    make_machine: Callable[[], Tally],
+) -> None:
+    worker = ThreadWorker("test")
+    runner = StateMachineRunner(make_machine(), executors(worker))
+    with pytest.raises(StateMachineError):
+        await runner.apply(1, [b"a", b"\xff"])
+    with pytest.raises(NodeStopped, match="in the middle of an entry"):
+        await runner.snapshot(metadata, FailingSink())
+    await worker.close()
+
+
+@pytest.mark.parametrize("fault", ["", "damaged", "wrong"])
+async def test_a_snapshot_of_a_state_that_was_repaired_meanwhile_is_discarded(fault: str) -> None:
+    began, gate = threading.Event(), threading.Event()
+
+    def finish() -> None:
+        began.set()
+        gate.wait(10)
+
+    worker, writer = ThreadWorker("test"), ThreadWorker("writer")
+    machine = Mock(PersistentStateMachine, damage="", write_snapshot=lambda _: finish)
+    runner = StateMachineRunner(machine, Executors(worker, worker, writer))
+    snapshot = asyncio.create_task(runner.snapshot(metadata, Mock()))
+    assert await asyncio.to_thread(began.wait, 10)
+    if fault == "damaged":
+        machine.damage = "a test"
+    elif fault == "wrong":
+        runner.condition.differ_from_leader()
+    await runner.restore(0, None)
+    runner.condition.replace_by_leader_snapshot()
+    gate.set()
+    result = await snapshot
+    await worker.close()
+    await writer.close()
+    assert result == (None if fault else metadata())
+
+
+class GatedWithQuery(Gated):
+    def query(self, data: bytes) -> bytes:
+        return self.encode()
+
+    def digest(self) -> bytes:
+        return self.encode()
+
+
+@pytest.mark.parametrize("kind", ["query", "query_some", "encode"])
+async def test_a_read_behind_a_running_call_does_not_see_a_state_that_proves_wrong(
+    kind: str,
+) -> None:
+    worker, machine = ThreadWorker("test"), GatedWithQuery()
+    runner = StateMachineRunner(machine, executors(worker))
+
+    async def apply_and_compare() -> None:
+        await runner.apply(1, [b"a"])
+        runner.condition.differ_from_majority(StateDiverged("a test"))
+
+    applying = asyncio.create_task(apply_and_compare())
+    await machine.started.wait()
+    reads: dict[str, Callable[[], Awaitable[object]]] = {
+        "query": lambda: runner.query(b""),
+        "query_some": lambda: runner.query_some(lambda: [b""], []),
+        "encode": runner.encode,
+    }
+    reading = asyncio.ensure_future(reads[kind]())
+    await asyncio.sleep(0)
+    assert runner.waiting_reads == 1
+    machine.gate.set()
+    await applying
+    await runner.digest(1)  # it gets the lock after the read, and needs no verdict
+    runner.condition.close()
+    with pytest.raises(NodeStopped, match="wrong"):
+        await reading
+    await worker.close()
+
+
+class SlowQuery(Tally):
+    """`apply` runs on the event loop, `query` on the thread. `query` waits for `gate`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.started = threading.Event()
+        self.gate = threading.Event()
+        self.is_running = False
+        self.overlaps = 0
+
+    async def apply(self, data: bytes) -> bytes:
+        self.overlaps += self.is_running
+        return await super().apply(data)
+
+    def query(self, data: bytes) -> bytes:
+        self.is_running = True
+        self.started.set()
+        self.gate.wait(20)
+        self.is_running = False
+        if data == b"raise":
+            raise ValueError("the caller was cancelled")
+        return data
+
+    def encode(self) -> bytes:
+        return self.query(b"state")
+
+
+@pytest.mark.parametrize("query_data", [b"?", b"raise", None])
+async def test_no_entry_is_applied_while_a_cancelled_query_is_running(
+    query_data: bytes | None,
+) -> None:
+    """Cancelling the caller does not stop the query on the thread."""
+    worker, machine = ThreadWorker("test"), SlowQuery()
+    runner = StateMachineRunner(machine, executors(worker))
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.05):
+            await (runner.encode() if query_data is None else runner.query(query_data))
+    assert machine.started.is_set()
+    applying = asyncio.create_task(runner.apply(1, [b"a"]))
+    await asyncio.sleep(0)
+    await asyncio.sleep(0)
+    assert not applying.done()
+    machine.gate.set()
+    assert await applying == [b"a:1"]
+    assert machine.overlaps == 0
+    assert await runner.query(b"later") == b"later"
+    await worker.close()
+    with pytest.raises(NodeStopped, match="closed"):
+        await runner.query(b"too late")
+    assert await runner.apply(2, [b"a"]) == [b"a:2"]
+
+
+class Split(PlainTally, StreamingStateMachine):
+    """The second step of a snapshot waits until the test sets `gate`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.gate = threading.Event()
+
+    def write_snapshot(self, file: BinaryWriter) -> Callable[[], object]:
+        content = self.encode()
+
+        def write() -> None:
+            assert self.gate.wait(timeout=30)
+            for start in range(len(content)):
+                file.write(content[start : start + 1])
+
+        return write
+
+    def read_snapshot(self, file: BinaryIO) -> None:
+        raise AssertionError
+
+
+class Sink:
+    """Keeps the data of a snapshot in memory."""
+
+    def __init__(self) -> None:
+        self.data = b""
+
+    def write(self, data: bytes, /) -> int:
+        self.data += data
+        return len(data)
+
+    def finish(self) -> tuple[str, int, int]:
+        raise AssertionError
+
+    def abort(self) -> None: ...
+
+
+async def test_entries_are_applied_during_the_second_step_of_a_snapshot() -> None:
+    machine, sink = Split(), Sink()
+    workers = Executors(ThreadWorker("storage"), ThreadWorker("machine"), ThreadWorker("writer"))
+    runner = StateMachineRunner(machine, workers)
+    await runner.apply(1, [b"a", b"b"])
+    before = machine.encode()
+    writing = asyncio.create_task(runner.snapshot(metadata, sink))
+    while runner.snapshot_pause is None:  # noqa: ASYNC110 - there is no event
+        await asyncio.sleep(0)
+    await runner.apply(3, [b"c"])
+    assert machine.order == ["a", "b", "c"]
+    assert not writing.done()
+    machine.gate.set()
+    await writing
+    assert sink.data == before
+    await workers.close(timeout=10, logger=logging.getLogger("test"))
+
+
+async def test_a_stopping_node_ends_the_second_step_of_a_snapshot() -> None:
+    """It can take minutes, and the storage cannot be closed before."""
+    machine, sink = Split(), Sink()
+    workers = Executors(ThreadWorker("storage"), ThreadWorker("machine"), ThreadWorker("writer"))
+    runner = StateMachineRunner(machine, workers)
+    writing = asyncio.create_task(runner.snapshot(metadata, sink))
+    while runner.snapshot_pause is None:  # noqa: ASYNC110 - there is no event
+        await asyncio.sleep(0)
+    writing.cancel()
+    await asyncio.wait([writing])
+    machine.gate.set()
+    assert await workers.close(timeout=10, logger=logging.getLogger("test"))
+    assert sink.data == b""
+
+
+class Indexed(PlainTally):
+    """Records the index of each entry."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.indexes: list[int] = []
+
+    def apply(self, data: bytes) -> bytes:  # type: ignore[override]
+        self.indexes.append(self.entry_index)
+        return super().apply(data)
+
+
+async def test_the_state_machine_knows_the_index_of_each_entry() -> None:
+    worker, machine = ThreadWorker("test"), Indexed()
+    await StateMachineRunner(machine, executors(worker)).apply(7, [b"a", None, b"b"])
+    assert machine.indexes == [7, 9]
+    await worker.close()
+
+
+class Large(Tally):
+    async def apply(self, data: bytes) -> bytes:
+        return bytes(600_000)
+
+
+class PlainLarge(PlainTally):
+    def apply(self, data: bytes) -> bytes:  # type: ignore[override]  # plain, as in its base
+        return bytes(600_000)
+
+
+@pytest.mark.parametrize("make_machine", [Large, PlainLarge])
+async def test_large_results_end_a_batch(make_machine: type[Large | PlainLarge]) -> None:
+    worker = ThreadWorker("test")
+    runner = StateMachineRunner(make_machine(), executors(worker))
+    assert len(await runner.apply(1, [b"small"] * 100)) <= 2
+    await worker.close()
+
+
+async def test_a_batch_continues_at_the_entry_that_has_waited_for_space() -> None:
+    worker = ThreadWorker("test")
+    worker.clock = lambda: 0.0  # type: ignore[method-assign]  # a slow batch would end early
+    machine = Replica(None)
+    apply = Mock(side_effect=[b"A", StorageFull("full"), b"B", b"C"])
+    machine.apply = apply  # type: ignore[method-assign]
+    runner = StateMachineRunner(machine, executors(worker))
+    (session_id,) = await runner.apply(1, [OPEN_ENTRY])
+    request = REQUEST.pack(SESSION_PREFIX, int.from_bytes(session_id), 0, 0) + b"b"
+    with patch.object(
+        SessionTable, "begin", autospec=True, side_effect=SessionTable.begin
+    ) as begin:
+        results = await runner.apply(2, [b"a", request, b"c"])
+    assert results == [b"A", b"B", b"C"]
+    assert [call.args[0] for call in apply.call_args_list] == [b"a", b"b", b"b", b"c"]
+    assert begin.call_count == 1  # a second call would advance the clocks of the sessions again
+    assert await runner.apply(5, [request]) == [b"B"]
+    await worker.close()
+
+
+async def test_a_query_during_a_rebuild_can_be_repeated() -> None:
+    worker = ThreadWorker("test")
+    machine = Replica(None)
+    runner = StateMachineRunner(machine, executors(worker))
+    machine.damage = "a bad record"
+    for query in runner.query(b""), runner.query_some(lambda: [b""], []):
+        with pytest.raises(ProposalDropped, match="a bad record"):
+            await query
+    await worker.close()

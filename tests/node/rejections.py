@@ -1,0 +1,26 @@
+"""Report rejections by peers to a simulated node."""
+
+from __future__ import annotations
+
+from raftify.api.peer_handlers import PeerHandlers
+from raftify.errors import NodeRemoved, StoreIdMismatch
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+
+
+def service_of(node: SimulatedNode) -> PeerHandlers:
+    """Return the service that `node` provides to its peers."""
+    port = node.cluster.network.port(node.address)
+    assert port is not None
+    service = port.service.service
+    assert isinstance(service, PeerHandlers)
+    return service
+
+
+def reject(
+    cluster: SimulatedCluster, by: int, error: NodeRemoved | StoreIdMismatch, *, to: int = 1
+) -> None:
+    """Report `error` to node `to`, with the proof of node `by` if that is a member."""
+    service = service_of(cluster.nodes[to])
+    if by in cluster.nodes:
+        service_of(cluster.nodes[by])._authenticator.sign(error, service.handshake(by))
+    service.report_rejected(by, error)

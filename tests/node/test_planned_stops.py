@@ -1,0 +1,295 @@
+"""A leader transfers leadership before a planned stop, to avoid an election timeout.
+
+Runs in virtual time. An election takes 1 to 2 s here, a leader transfer some milliseconds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+import pytest
+
+from raftify.api.raft import Raft
+from raftify.callers import Service
+from raftify.core.types import Role
+from raftify.errors import ConfChangeRejected, ConfigError, NodeStopped, OutcomeUnknown
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from tests.support.simulation import membership, simulated
+
+#: Seconds: much longer than a leader transfer, and much shorter than an election timeout.
+SOON = 0.5
+
+
+def others(cluster: SimulatedCluster, leader: SimulatedNode) -> list[SimulatedNode]:
+    return [node for node in cluster.running() if node is not leader]
+
+
+def isolate_successor(cluster: SimulatedCluster, leader: SimulatedNode) -> None:
+    """Let the next transfer wait. A crash would not do: the leader sees a closed connection."""
+    cluster.network.isolate(cluster.nodes[leader.runtime.transfer.choose()].name)
+
+
+async def next_leader(cluster: SimulatedCluster, nodes: list[SimulatedNode], old: int) -> int:
+    """Wait until all `nodes` follow the same leader, which is not `old`. Return its id."""
+
+    def agreed() -> bool:
+        leaders = {node.runtime.state.leader_id for node in nodes}
+        return len(leaders) == 1 and not leaders & {0, old}
+
+    await cluster.until(agreed)
+    return nodes[0].runtime.state.leader_id
+
+
+@simulated()
+async def test_a_rolling_restart_needs_no_election_timeout(cluster: SimulatedCluster) -> None:
+    await cluster.wait_applied()
+    for node in cluster.running():
+        leads = node.raft.is_leader()
+        rest = others(cluster, node)
+        began = cluster.now
+        await node.stop()
+        if leads:
+            await next_leader(cluster, rest, node.id)
+        # Another node can propose immediately, without an election.
+        await rest[0].raft.propose(b"meanwhile")
+        assert cluster.now - began < SOON
+        node.start()
+        await cluster.wait_applied()
+
+
+@simulated()
+async def test_without_handover_the_others_wait_for_an_election_timeout(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    rest = others(cluster, leader)
+    began = cluster.now
+    await leader.stop(handover=False)
+    assert cluster.now - began < SOON
+    await next_leader(cluster, rest, leader.id)
+    assert cluster.now - began > SOON
+
+
+@simulated()
+async def test_leadership_is_transferred_to_the_most_up_to_date_voter(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    behind, level = sorted(others(cluster, leader), key=lambda node: node.id)
+    # It remains active, but does not persist any entries.
+    behind.stall()
+    for number in range(20):
+        await leader.raft.propose(b"%d" % number)
+    await leader.stop()
+    assert await next_leader(cluster, [level], leader.id) == level.id
+    behind.unstall()
+
+
+@simulated()
+async def test_leadership_is_not_transferred_without_a_quorum_of_active_voters(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    inactive, active = sorted(others(cluster, leader), key=lambda node: node.id)
+    inactive.crash()
+    await asyncio.sleep(4)
+    inactive.start()
+    inactive.crash()
+    # After the stop, no other node could be leader without the crashed one.
+    began, term = cluster.now, leader.runtime.state.term
+    await leader.stop()
+    assert cluster.now - began < SOON
+    assert active.runtime.state.term == term
+
+
+@simulated(5)
+async def test_leadership_is_transferred_to_an_active_voter(cluster: SimulatedCluster) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    inactive, *active = sorted(others(cluster, leader), key=lambda node: node.id)
+    inactive.crash()
+    await asyncio.sleep(4)
+    began = cluster.now
+    await leader.stop()
+    assert await next_leader(cluster, active, leader.id) != inactive.id
+    assert cluster.now - began < SOON
+
+
+@simulated(1)
+async def test_a_single_node_stops_immediately(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    began = cluster.now
+    await leader.stop()
+    assert cluster.now - began < SOON
+
+
+@simulated(2)
+async def test_leadership_is_not_transferred_in_a_cluster_of_two(cluster: SimulatedCluster) -> None:
+    """The new leader would accept proposals that it could not commit without the stopped node."""
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    [other] = others(cluster, leader)
+    term = leader.runtime.state.term
+    await leader.stop()
+    assert other.runtime.state.term == term
+
+
+@simulated()
+async def test_shutdown_does_not_wait_long_for_a_failed_transfer(cluster: SimulatedCluster) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    best = min(others(cluster, leader), key=lambda node: node.id)
+    best.pause()  # unlike a crash, this does not end its connections
+    began = cluster.now
+    await leader.stop()
+    # The core aborts a leader transfer after ten ticks of 0.1 s.
+    assert 0.5 < cluster.now - began < 2.5
+    best.resume()
+
+
+@simulated()
+async def test_quit_without_handover_aborts_a_pending_transfer(cluster: SimulatedCluster) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    isolate_successor(cluster, leader)
+    began = cluster.now
+    slow = asyncio.create_task(leader.stop())
+    await asyncio.sleep(0.05)
+    assert leader.running
+    await leader.stop(handover=False)
+    with suppress(NodeStopped):
+        await slow
+    assert cluster.now - began < SOON
+
+
+@simulated()
+async def test_a_cancelled_quit_still_stops_the_node(cluster: SimulatedCluster) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    isolate_successor(cluster, leader)
+    began = cluster.now
+
+    async def quit_and_be_cancelled(raft: Raft) -> None:
+        quitting = asyncio.create_task(raft.quit())
+        await asyncio.sleep(0.05)
+        quitting.cancel()
+        await asyncio.wait([quitting])
+
+    with suppress(NodeStopped):
+        await leader.call(quit_and_be_cancelled)
+    await leader.ended()
+    assert cluster.now - began < SOON
+
+
+@simulated()
+async def test_stopping_a_follower_does_not_affect_the_leader(cluster: SimulatedCluster) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    node = others(cluster, leader)[0]
+    term = leader.runtime.state.term
+    await node.stop()
+    assert (leader.runtime.state.term, leader.raft.is_leader()) == (term, True)
+    assert len(membership(leader).conf_state.voters) == 3
+
+
+async def begin_slow_stop(cluster: SimulatedCluster, node: SimulatedNode) -> asyncio.Task[None]:
+    """Call `quit` on a follower whose `Service.stop` takes 3 s."""
+    node.raft.extension.serve(Service(stop=lambda: asyncio.sleep(3)))
+    stopping = asyncio.create_task(node.stop())
+    await cluster.until(lambda: node.runtime.state.is_quitting)
+    return stopping
+
+
+@simulated()
+async def test_a_stopping_voter_is_no_target(cluster: SimulatedCluster) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    node = others(cluster, leader)[0]
+    term = leader.runtime.state.term
+    stopping = await begin_slow_stop(cluster, node)
+    await asyncio.sleep(SOON)  # it answers a heartbeat
+    began = cluster.now
+
+    await leader.call(lambda raft: raft.extension.leadership(term).transfer([node.id]))
+    assert (cluster.now, leader.runtime.state.term) == (began, term)
+    assert node.id not in leader.raft.extension.leadership(term).versions()
+    with pytest.raises(ConfChangeRejected, match="is stopping"):
+        await leader.raft.transfer_leader(node.id)
+
+    await stopping
+    node.start()
+    assert await leader.raft.transfer_leader(node.id) == node.id
+
+
+@simulated()
+async def test_a_transfer_fails_at_once_if_its_target_has_just_begun_to_stop(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    node = others(cluster, leader)[0]
+    term = leader.runtime.state.term
+    stopping = await begin_slow_stop(cluster, node)
+    began = cluster.now
+
+    with pytest.raises(OutcomeUnknown, match="is stopping"):
+        await leader.raft.transfer_leader(node.id)
+
+    await leader.raft.propose(b"x")
+    assert cluster.now - began < SOON
+    await stopping
+    assert (leader.runtime.state.term, leader.raft.is_leader()) == (term, True)
+
+
+@simulated()
+async def test_a_target_that_stops_during_its_election_passes_the_leadership_on(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    node, other = others(cluster, leader)
+    began = cluster.now
+    transfer = asyncio.create_task(leader.raft.transfer_leader(node.id))
+    await cluster.until(lambda: node.runtime.state.role is Role.CANDIDATE)
+
+    await node.stop()
+
+    await next_leader(cluster, [leader, other], node.id)
+    assert cluster.now - began < SOON
+    with suppress(OutcomeUnknown):
+        await transfer
+
+
+@simulated()
+async def test_an_invalid_handover_argument_is_rejected(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    with pytest.raises(ConfigError, match="handover"):
+        await leader.raft.quit(handover="no")  # type: ignore[arg-type]
+    assert leader.running
+
+
+@simulated()
+async def test_a_transfer_without_a_target_selects_the_best_voter(
+    cluster: SimulatedCluster,
+) -> None:
+    await cluster.wait_applied()
+    leader = await cluster.leader()
+    behind, level = sorted(others(cluster, leader), key=lambda node: node.id)
+    behind.stall()
+    await leader.raft.propose(b"x")
+    # A follower forwards the call, and the leader selects the target.
+    assert await behind.raft.transfer_leader() == level.id
+    assert level.raft.is_leader()
+    behind.unstall()
+
+
+@simulated(1)
+async def test_a_single_node_cannot_transfer_leadership(cluster: SimulatedCluster) -> None:
+    leader = await cluster.leader()
+    with pytest.raises(ConfChangeRejected, match="none can become leader"):
+        await leader.raft.transfer_leader()
+    await leader.raft.propose(b"x")

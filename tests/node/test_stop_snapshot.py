@@ -1,0 +1,329 @@
+"""A clean stop takes a snapshot, so that a new release applies no old entries. Virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from raftify.errors import (
+    SnapshotTemporarilyUnavailable,
+    StateDiverged,
+    StateMachineError,
+    StorageFull,
+)
+from raftify.node.loop.quota import StorageQuota
+from raftify.testing.simulation import SimulatedCluster, SimulatedNode
+from raftify.testing.simulation.instrumentation import SimulatedWorker
+from tests.support.machines import CheckedOrders, Orders, Tally, edited
+from tests.support.simulation import follower, simulated, start_with, tally
+
+Log = pytest.LogCaptureFixture
+LOG = logging.getLogger("tests.stop")
+
+
+def files(node: SimulatedNode) -> list[str]:
+    """Return the suffixes of the files in the snapshot directory. A node always has a snapshot."""
+    return sorted(Path(name).suffix for name in node.storage._folder.names)
+
+
+def delete_stop_snapshot(node: SimulatedNode) -> None:
+    names = node.storage._folder.names
+    del names[next(name for name in names if name.endswith(".stop"))]
+
+
+class Slow(Tally):
+    seconds = 0.0
+    calls = 0
+
+    async def snapshot(self) -> bytes:
+        self.calls += 1
+        await asyncio.sleep(self.seconds)
+        return self.encode()
+
+
+@pytest.mark.parametrize("size", [1, 3])
+@simulated(0, machine=Orders)
+async def test_an_edited_apply_does_not_change_old_entries(
+    cluster: SimulatedCluster, size: int
+) -> None:
+    await cluster.start(size)
+    leader = await cluster.leader()
+    await leader.raft.propose(b"ann 50")
+    await leader.raft.propose(b"bob 1")
+    for node in cluster.running():
+        await node.stop()
+        start_with(node, edited(Orders))
+        await cluster.converge()
+        assert await node.raft.query(b"") == b"ann bob"
+
+
+@simulated(1, snapshot_keep_entries=0)
+async def test_many_restarts_keep_the_log_and_one_more_file(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"first")
+    index = await node.raft.make_snapshot()
+    for text in "abc":
+        await node.raft.propose(text.encode())
+        await node.stop()
+        assert files(node) == [".snapshot", ".stop"]
+        node.start()
+        await cluster.converge()
+        storage = node.runtime.storage
+        assert (storage.latest_snapshot().metadata.index, storage.first_index()) == (
+            index,
+            index + 1,
+        )
+    await node.stop()
+    delete_stop_snapshot(node)
+    node.start()
+    await cluster.converge()
+    assert (tally(node).order, tally(node).twice()) == (["first", "a", "b", "c"], [])
+
+
+@simulated(1, snapshot_bytes=250)
+async def test_entries_before_a_stop_count_for_the_next_snapshot(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    for text in (b"a", b"b", b"c"):
+        await node.stop()
+        node.start()
+        await node.raft.propose(text * 100)
+    await cluster.until(lambda: files(node) == [".snapshot"], timeout=5)
+
+
+@simulated(1)
+async def test_a_crash_after_the_next_start_uses_it_again(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    await node.stop()
+    node.start()
+    await node.raft.propose(b"b")
+    node.crash()
+    node.start()
+    await cluster.converge()
+    assert (tally(node).restored, tally(node).counts) == (1, {"a": 1, "b": 1})
+
+
+@simulated(machine=Orders)
+async def test_committed_entries_are_applied_before_it(cluster: SimulatedCluster) -> None:
+    leader, node = await cluster.leader(), await follower(cluster)
+    node.apply_latency = 0.2
+    await leader.raft.propose(b"ann 50")
+    await leader.raft.propose(b"bob 50")
+    await cluster.until(lambda: node.runtime.state.committed == leader.runtime.state.committed)
+    assert node.runtime.state.applied < node.runtime.state.committed - 1
+    await node.stop()
+    start_with(node, edited(Orders))
+    assert await node.raft.query(b"") == b"ann bob"
+
+
+@simulated(machine=Slow)
+async def test_a_leader_takes_it_after_the_handover(cluster: SimulatedCluster[Slow]) -> None:
+    leader, other = await cluster.leader(), await follower(cluster)
+    leader.machine.seconds = 5
+    stopping = asyncio.create_task(leader.stop())
+    await cluster.until(lambda: leader.machine.calls > 0)
+    await other.raft.propose(b"a", timeout=0.2)
+    await stopping
+    assert files(leader) == [".snapshot", ".stop"]
+
+
+@pytest.mark.parametrize("is_known", [False, True])
+@simulated(1, machine=Slow, logger=LOG, shutdown_timeout=3)
+async def test_a_slow_snapshot_does_not_delay_the_stop(
+    cluster: SimulatedCluster[Slow], caplog: Log, *, is_known: bool
+) -> None:
+    node = await cluster.leader()
+    node.machine.seconds = 4
+    if is_known:
+        await node.raft.make_snapshot()
+    await node.raft.propose(b"a")
+    start = cluster.now
+    await node.stop()
+    assert cluster.now - start == pytest.approx(0 if is_known else 3, abs=0.6)
+    assert (node.failure, node.released, files(node)) == (None, True, [".snapshot"])
+    assert "increase Config.shutdown_timeout" in caplog.text
+
+
+@simulated(1)
+async def test_a_timeout_before_the_file_exists_leaves_no_file(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    node.disk_latency = 0.1
+    await node.call(lambda _: node.runtime._stop_snapshot.take(0.01))
+    await node.call(lambda _: node.runtime.context.executors.writer.run(lambda: None))
+    assert files(node) == [".snapshot"]
+
+
+@simulated(1)
+async def test_a_stop_does_not_keep_the_file_of_a_failed_snapshot(
+    cluster: SimulatedCluster,
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    writer = node.runtime.context.executors.writer
+    assert isinstance(writer, SimulatedWorker)
+
+    async def fail() -> bytes:
+        writer._latency.stalled = True
+        raise ValueError
+
+    vars(node.machine)["snapshot"] = fail
+    taking = asyncio.ensure_future(node.raft.make_snapshot())
+    await cluster.until(lambda: writer._latency.stalled)
+    stopping = asyncio.create_task(node.stop())
+    await cluster.until(lambda: len(writer._queue) > 1)  # the stop snapshot follows
+    del node.machine.snapshot
+    writer._latency.stalled = False
+    writer.start_next()
+    await asyncio.gather(taking, stopping, return_exceptions=True)
+    assert files(node) == [".snapshot", ".stop"]
+
+
+@simulated(1, logger=LOG)
+async def test_a_state_that_proves_wrong_during_the_sync_gets_none(
+    cluster: SimulatedCluster, caplog: Log
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    runner = node.runtime._runner
+    node.disk_latency = 0.1
+    stopping = asyncio.create_task(node.stop())
+    await cluster.until(lambda: runner.snapshot_seconds is not None)
+    runner.condition.differ_from_leader()
+    await stopping
+    assert files(node) == [".snapshot"]
+    assert "applies old entries again (its state is wrong" in caplog.text
+    node.start()
+    await cluster.converge()
+    assert (tally(node).restored, tally(node).order, files(node)) == (0, ["a"], [".snapshot"])
+
+
+@simulated(1)
+async def test_a_regular_snapshot_of_a_wrong_state_leaves_no_file(
+    cluster: SimulatedCluster,
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    runner = node.runtime._runner
+    node.disk_latency = 0.1
+    taking = asyncio.create_task(node.raft.make_snapshot())
+    await cluster.until(lambda: runner.snapshot_seconds is not None)
+    runner.condition.differ_from_leader()
+    with pytest.raises(SnapshotTemporarilyUnavailable):
+        await taking
+    assert files(node) == [".snapshot"]
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+@simulated(1)
+async def test_it_is_deleted_for_space_only_beside_a_readable_snapshot(
+    cluster: SimulatedCluster, is_damaged: bool
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    await node.raft.make_snapshot()
+    (latest,) = node.storage._folder.names.values()
+    await node.raft.propose(b"b")
+    await node.stop()
+    latest.data[3] ^= is_damaged
+    node.start()
+    await cluster.converge()
+    with (
+        patch.object(StorageQuota, "wants_space", new=True),
+        patch.object(StorageQuota, "create_snapshot_sink", side_effect=StorageFull("full")),
+    ):
+        await asyncio.sleep(5)
+        assert (".stop" in files(node)) == is_damaged
+        node.crash()
+    node.start()
+    await cluster.converge()
+    assert tally(node).order == ["a", "b"]
+
+
+class Incomplete(CheckedOrders):
+    def snapshot(self) -> bytes:
+        return "".join(self.names[:1]).encode()
+
+
+@pytest.mark.parametrize("is_intended", [False, True])
+@simulated(1, machine=Incomplete, invariants=False)
+async def test_an_incomplete_one_stops_the_start(
+    cluster: SimulatedCluster, *, is_intended: bool
+) -> None:
+    node = await cluster.leader()
+    await node.raft.propose_many([b"ann 1", b"bob 1"])
+    await node.stop()
+    for _ in range(2):
+        node.start()
+        with pytest.raises(StateDiverged, match=r"`snapshot` or `restore` omits") as caught:
+            await asyncio.wait_for(node.outcome(), 5)
+    if is_intended:
+        cluster.config.accept_state_difference_until = caught.value.index
+    else:
+        delete_stop_snapshot(node)
+    start_with(node, CheckedOrders)
+    assert await node.raft.query(b"") == (b"ann" if is_intended else b"ann bob")
+
+
+class Unreadable(Tally):
+    async def restore(self, data: bytes) -> None:
+        if self.entry_index > 1:
+            raise ValueError("a newer format")
+
+
+@simulated(1)
+async def test_a_release_that_cannot_restore_it_keeps_it(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    await node.stop()
+    start_with(node, Unreadable)
+    with pytest.raises(StateMachineError, match=r"start that release again. Or delete .*\*\.stop"):
+        await node.outcome()
+    delete_stop_snapshot(node)
+    node.start()
+    await cluster.converge()
+    assert tally(node).order == ["a"]
+
+
+@simulated(1, logger=LOG)
+async def test_a_corrupted_one_is_not_restored(cluster: SimulatedCluster, caplog: Log) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    await node.stop()
+    (file,) = (file for name, file in node.storage._folder.names.items() if name.endswith(".stop"))
+    file.data[3] ^= 2
+    node.start()
+    await cluster.converge()
+    assert (tally(node).order, tally(node).restored, files(node)) == (["a"], 0, [".snapshot"])
+    assert "the snapshot of the last stop is corrupted" in caplog.text
+
+
+class Persistent(Tally):
+    def applied_index(self) -> int:
+        return 0
+
+
+@simulated(1, machine=Persistent)
+async def test_a_persistent_state_machine_takes_none(cluster: SimulatedCluster) -> None:
+    node = await cluster.leader()
+    await node.raft.propose(b"a")
+    await node.stop()
+    assert files(node) == [".snapshot"]
+
+
+@pytest.mark.parametrize("writes", range(7))
+@simulated(1)
+async def test_a_power_failure_during_the_stop(cluster: SimulatedCluster, writes: int) -> None:
+    node = await cluster.leader()
+    for text in (b"a", b"b"):
+        await node.raft.propose(text)
+        if text == b"b":
+            node.crash_in_write(writes)
+        await node.stop()
+        node.start()
+    await cluster.converge()
+    assert (tally(node).restored, tally(node).counts) == (1, {"a": 1, "b": 1})

@@ -1,0 +1,65 @@
+"""The installed grpcio has the private names of the workarounds, and a node runs without them."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+import raftify
+from raftify import Config, create_client
+from raftify.grpc_fixes import grpc_forks, poller, wakeups
+from raftify.grpc_fixes.private_names import PRIVATE_NAMES, THREADING
+from raftify.grpc_fixes.writes import direct_write_of
+from raftify.transport.connection.channel import Dialer
+from tests.support.local_cluster import LocalCluster
+from tests.transport.fakes import PATIENCE, Machines
+
+
+def test_grpcio_has_each_private_name() -> None:
+    assert [each for each in PRIVATE_NAMES if not each.exists()] == []
+
+
+def test_only_the_workarounds_use_private_names() -> None:
+    names = [each.name for each in PRIVATE_NAMES if each is not THREADING]
+    pattern = re.compile(rf"cygrpc|grpc(\.aio)?\._[a-z]|[.\"(](?<!self\.)({'|'.join(names)})\b")
+    texts = {path: path.read_text() for path in Path(raftify.__file__).parent.rglob("*.py")}
+    users = {path.parent for path, text in texts.items() if "grpc" in text and pattern.search(text)}
+    assert users == {Path(poller.__file__).parent}
+
+
+@pytest.mark.real
+async def test_the_workarounds_find_the_objects_of_grpcio(
+    machines: Machines, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    read_all = Mock(wraps=wakeups._read_all)
+    monkeypatch.setattr(wakeups, "_read_all", read_all)
+    one = await machines.start(1)
+    dialer = Dialer(one.address, Config())
+    call = (await dialer.stub(timeout=PATIENCE)).ProposeStream()
+    await call.initial_metadata()
+    await dialer.close()
+    assert direct_write_of(call) is not None
+    assert one.transport._listeners[0]._serving
+    assert grpc_forks.has_poller()
+    assert read_all.called
+    assert not caplog.records
+
+
+@pytest.mark.real
+async def test_without_the_names_each_node_starts_with_one_warning(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    # grpcio itself needs its names, so the workarounds look for other ones.
+    for each in PRIVATE_NAMES:
+        monkeypatch.setattr(each, "name", f"{each.name}_renamed")
+    monkeypatch.setattr(poller, "uses_gevent", lambda: True)
+    async with LocalCluster(tmp_path) as cluster:
+        _, follower = await cluster.leader_and_follower()
+        async with create_client(follower.address) as client:
+            assert await client.propose(b"entry")
+    warnings = [each for each in caplog.records if "_renamed" in each.getMessage()]
+    assert [each.levelname for each in warnings] == ["WARNING"] * 3
+    assert all(each.name in warnings[0].getMessage() for each in PRIVATE_NAMES)

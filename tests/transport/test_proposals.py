@@ -1,0 +1,359 @@
+"""Proposals over a stream: concurrency, errors, lost connections and limits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Any
+
+import grpc
+import pytest
+
+from raftify.config import Config
+from raftify.errors import (
+    DeadlineExceeded,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    PeerUnreachable,
+    ProposalTooLarge,
+    RaftifyError,
+)
+from raftify.transport import connect
+from raftify.transport.incoming import propose_server
+from raftify.transport.interface import RemoteNode
+from raftify.wire import raft_service_pb2 as pb
+from tests.support.ports import free_port
+from tests.transport.fakes import Machines, Running
+
+pytestmark = pytest.mark.real
+
+Pending = list[tuple[bytes, "asyncio.Future[bytes]"]]
+
+
+@pytest.fixture
+async def remote(one: Running) -> AsyncIterator[RemoteNode]:
+    node = connect(one.address, Config())
+    yield node
+    await node.close()
+
+
+def hold(running: Running) -> tuple[Pending, asyncio.Condition]:
+    """Let the node not complete proposals. Return them, and a condition for new ones."""
+    held: Pending = []
+    changed = asyncio.Condition()
+    tasks: set[asyncio.Task[None]] = set()
+
+    async def tell() -> None:
+        async with changed:
+            changed.notify_all()
+
+    def on_propose(data: bytes, future: asyncio.Future[bytes]) -> None:
+        held.append((data, future))
+        task = asyncio.get_running_loop().create_task(tell())
+        tasks.add(task)
+        task.add_done_callback(tasks.discard)
+
+    running.node.on_propose = on_propose
+    return held, changed
+
+
+async def wait_for_held(held: Pending, changed: asyncio.Condition, count: int) -> None:
+    async with asyncio.timeout(20), changed:
+        await changed.wait_for(lambda: len(held) >= count)
+
+
+@pytest.mark.usefixtures("grown_window")
+async def test_concurrent_proposals_receive_their_own_results(
+    one: Running, remote: RemoteNode
+) -> None:
+    held, changed = hold(one)
+    futures = [remote.propose(b"%d" % i, timeout=30) for i in range(1_000)]
+    await wait_for_held(held, changed, 1_000)
+    assert [data for data, _ in held] == [b"%d" % i for i in range(1_000)]
+    for data, future in reversed(held):
+        future.set_result(b"re:" + data)
+    assert await asyncio.gather(*futures) == [b"re:%d" % i for i in range(1_000)]
+
+
+async def test_a_result_does_not_need_the_rest_of_its_batch(
+    one: Running, remote: RemoteNode
+) -> None:
+    held, changed = hold(one)
+    futures = [remote.propose(b"x", timeout=30) for _ in range(3)]
+    await wait_for_held(held, changed, 3)
+    for position in (1, 0, 2):
+        held[position][1].set_result(b"%d" % position)
+        assert await futures[position] == b"%d" % position
+
+
+@pytest.mark.usefixtures("grown_window")
+async def test_a_proposal_needs_no_task(one: Running, remote: RemoteNode) -> None:
+    held, changed = hold(one)
+    await_first = remote.propose(b"first", timeout=30)
+    await wait_for_held(held, changed, 1)
+    before = len(asyncio.all_tasks())
+    futures = [remote.propose(b"x", timeout=30) for _ in range(500)]
+    assert len(asyncio.all_tasks()) == before
+    await wait_for_held(held, changed, 501)
+    for _, future in held:
+        future.set_result(b"")
+    await asyncio.gather(await_first, *futures)
+
+
+async def test_large_and_small_proposals(machines: Machines) -> None:
+    config = Config(max_grpc_message_bytes=16 << 20)
+    remote = connect((await machines.start(1, config=config)).address, config)
+    sizes = [10, 3 << 20, 20, 15 << 20, 0, 900_000, 900_000]
+    futures = [remote.propose(bytes(size), timeout=30) for size in sizes]
+    assert [len(r) for r in await asyncio.gather(*futures)] == [s + 3 for s in sizes]
+    await remote.close()
+
+
+async def test_each_proposal_has_its_own_error(one: Running, remote: RemoteNode) -> None:
+    def on_propose(data: bytes, future: asyncio.Future[bytes]) -> None:
+        if data == b"raise":
+            raise Overloaded("not now")
+        if data == b"foreign":
+            future.set_exception(ValueError("swordfish"))
+        elif data == b"cancel":
+            future.cancel()
+        else:
+            future.set_exception(NotLeader(leader_id=2, leader_address="10.0.0.2:1"))
+
+    one.node.on_propose = on_propose
+    proposals = [remote.propose(data, timeout=5) for data in (b"x", b"raise", b"foreign")]
+    outcomes = await asyncio.gather(*proposals, return_exceptions=True)
+    assert [type(o) for o in outcomes] == [NotLeader, Overloaded, RaftifyError]
+    assert isinstance(outcomes[0], NotLeader)
+    assert (outcomes[0].leader_id, outcomes[0].leader_address) == (2, "10.0.0.2:1")
+    assert "swordfish" not in str(outcomes[2])
+    with pytest.raises(RaftifyError, match="cancelled the proposal"):
+        await remote.propose(b"cancel", timeout=5)
+
+
+async def test_a_result_that_is_not_bytes_fails_alone(one: Running, remote: RemoteNode) -> None:
+    def on_propose(data: bytes, future: asyncio.Future[Any]) -> None:
+        future.set_result(None if data == b"bad" else data)
+
+    one.node.on_propose = on_propose
+    bad, good = (remote.propose(data, timeout=5) for data in (b"bad", b"good"))
+    with pytest.raises(OutcomeUnknown, match="returned NoneType, not bytes"):
+        await bad
+    assert await good == b"good"
+
+
+async def test_the_timeout_is_sent(one: Running, remote: RemoteNode) -> None:
+    await remote.propose(b"x", timeout=60)
+    assert 50 < one.node.timeouts[0] <= 60.01
+
+
+class TestConnectionLoss:
+    async def test_no_node_is_running(self) -> None:
+        remote = connect(f"127.0.0.1:{free_port()}", Config())
+        futures = [remote.propose(b"x", timeout=60) for _ in range(10)]
+        async with asyncio.timeout(5):
+            outcomes = await asyncio.gather(*futures, return_exceptions=True)
+        assert {type(o) for o in outcomes} == {PeerUnreachable}
+        assert len(set(map(id, outcomes))) == 10, "one error shared would collect tracebacks"
+        await remote.close()
+
+    @pytest.mark.usefixtures("grown_window")
+    async def test_the_node_fails_with_proposals_in_flight(
+        self, one: Running, remote: RemoteNode
+    ) -> None:
+        held, changed = hold(one)
+        futures = [remote.propose(b"x", timeout=60) for _ in range(1_000)]
+        await wait_for_held(held, changed, 1_000)
+        await one.transport.stop(grace=0)
+        async with asyncio.timeout(5):
+            outcomes = await asyncio.gather(*futures, return_exceptions=True)
+        assert {type(o) for o in outcomes} == {OutcomeUnknown}
+
+    @pytest.mark.usefixtures("grown_window")
+    async def test_results_before_the_shutdown_are_received(
+        self, one: Running, remote: RemoteNode
+    ) -> None:
+        """A successful proposal must not return an error (openraft#1357)."""
+        held, changed = hold(one)
+        futures = [remote.propose(b"x", timeout=60) for _ in range(100)]
+        await wait_for_held(held, changed, 100)
+        for _, future in held[:50]:
+            future.set_result(b"done")
+        await one.transport.stop(grace=5)
+        outcomes = await asyncio.gather(*futures, return_exceptions=True)
+        assert outcomes[:50] == [b"done"] * 50
+        assert {type(o) for o in outcomes[50:]} == {OutcomeUnknown}
+
+    async def test_the_node_restarts(
+        self, machines: Machines, one: Running, remote: RemoteNode
+    ) -> None:
+        assert await remote.propose(b"1", timeout=5) == b"re:1"
+        await one.transport.stop(grace=0)
+        # The proposal was sent or not. In both cases the error must not be NodeStopped of that
+        # node.
+        with pytest.raises((PeerUnreachable, OutcomeUnknown)):
+            await remote.propose(b"2", timeout=5)
+        await machines.start(1, port=one.port)
+        assert await remote.propose(b"3", timeout=5) == b"re:3"
+
+    async def test_unsent_proposals_of_a_stopping_node_had_no_effect(
+        self, one: Running, remote: RemoteNode
+    ) -> None:
+        """NodeStopped for the whole stream was once treated as an unknown outcome."""
+        servicer = one.transport._listeners[0].servicer
+        assert servicer is not None
+        servicer._closing = True
+        with pytest.raises(PeerUnreachable, match=r"failed before this proposal .*stopping"):
+            await remote.propose(b"x", timeout=5)
+        assert one.node.timeouts == []
+
+    async def test_closing_fails_pending_proposals(self, one: Running) -> None:
+        held, changed = hold(one)
+        remote = connect(one.address, Config())
+        sent = remote.propose(b"x", timeout=60)
+        await wait_for_held(held, changed, 1)
+        unsent = remote.propose(b"y", timeout=60)
+        await remote.close()
+        late = remote.propose(b"z", timeout=60)
+        outcomes = await asyncio.gather(sent, unsent, late, return_exceptions=True)
+        assert [type(o) for o in outcomes] == [OutcomeUnknown, PeerUnreachable, PeerUnreachable]
+
+
+class TestDeadlines:
+    async def test_no_response(self, one: Running, remote: RemoteNode) -> None:
+        # Connect first, so that the proposal is sent before its short deadline.
+        await remote.propose(b"connect", timeout=60)
+        held, changed = hold(one)
+        slow, quick = remote.propose(b"a", timeout=60), remote.propose(b"b", timeout=0.5)
+        await wait_for_held(held, changed, 2)
+        with pytest.raises(DeadlineExceeded):
+            await quick
+        for _, future in held:
+            future.set_result(b"late")
+        assert await slow == b"late"
+
+    async def test_not_sent(self, silent_address: str) -> None:
+        """Without a connection, the proposal had no effect and can be sent to another node."""
+        remote = connect(silent_address, Config())
+        with pytest.raises(PeerUnreachable):
+            await remote.propose(b"x", timeout=0.05)
+        await remote.close()
+
+    async def test_a_cancelled_future_is_not_sent(self, one: Running, remote: RemoteNode) -> None:
+        held, changed = hold(one)
+        cancelled, kept = remote.propose(b"no", timeout=60), remote.propose(b"yes", timeout=60)
+        cancelled.cancel()
+        await wait_for_held(held, changed, 1)
+        held[0][1].set_result(b"done")
+        assert await kept == b"done"
+        assert [data for data, _ in held] == [b"yes"]
+
+    async def test_a_future_can_be_cancelled_after_sending(
+        self, one: Running, remote: RemoteNode
+    ) -> None:
+        held, changed = hold(one)
+        futures = [remote.propose(b"x", timeout=60) for _ in range(2)]
+        await wait_for_held(held, changed, 2)
+        futures[0].cancel()
+        for _, future in held:
+            future.set_result(b"done")
+        assert await futures[1] == b"done"
+
+
+async def _outcome(future: asyncio.Future[bytes]) -> object:
+    [outcome] = await asyncio.gather(future, return_exceptions=True)
+    return outcome
+
+
+class TestLimits:
+    async def test_a_proposal_beyond_the_limit(self, one: Running) -> None:
+        config = Config(max_proposal_bytes=1 << 20, max_grpc_message_bytes=2 << 20)
+        remote = connect(one.address, config)
+        with pytest.raises(ProposalTooLarge):
+            await remote.propose(bytes(2 << 20), timeout=5)
+        assert await remote.propose(b"x", timeout=5) == b"re:x"
+        await remote.close()
+
+    async def test_the_send_queue_is_full(self) -> None:
+        remote = connect(f"127.0.0.1:{free_port()}", Config(max_send_queue_bytes=2000))
+        futures = [remote.propose(bytes(600), timeout=60) for _ in range(3)]
+        outcomes = await asyncio.gather(*futures, return_exceptions=True)
+        assert [type(o) for o in outcomes] == [PeerUnreachable, PeerUnreachable, Overloaded]
+        await remote.close()
+
+    async def test_the_number_of_empty_proposals_is_limited(self) -> None:
+        """Each proposal needs memory for an object and a future, even without data."""
+        remote = connect(f"127.0.0.1:{free_port()}", Config(max_send_queue_bytes=10_000))
+        futures = [remote.propose(b"", timeout=60) for _ in range(1000)]
+        outcomes = await asyncio.gather(*futures, return_exceptions=True)
+        kinds = [type(o) for o in outcomes]
+        waited = kinds.count(PeerUnreachable)
+        assert 0 < waited < 50
+        assert kinds == [PeerUnreachable] * waited + [Overloaded] * (1000 - waited)
+        # Sent proposals release their capacity.
+        assert isinstance(await _outcome(remote.propose(b"", timeout=60)), PeerUnreachable)
+        await remote.close()
+
+    async def test_the_node_stops_reading_if_results_are_not_read(
+        self, one: Running, remote: RemoteNode, monkeypatch: pytest.MonkeyPatch
+    ) -> None:
+        monkeypatch.setattr(propose_server.ProposeSession, "WINDOW", 10)
+        held, changed = hold(one)
+        futures = []
+        for index in range(30):
+            futures.append(remote.propose(b"x" * 1_100_000, timeout=60))
+            await wait_for_held(held, changed, min(index + 1, 10))
+        assert len(held) == 10
+        for count in range(30):
+            await wait_for_held(held, changed, count + 1)
+            held[count][1].set_result(b"done")
+        assert await asyncio.gather(*futures) == [b"done"] * 30
+
+    async def test_the_error_for_a_result_above_the_limit(self, machines: Machines) -> None:
+        config = Config(max_proposal_bytes=1 << 20, max_grpc_message_bytes=2 << 20)
+        one = await machines.start(1, config=config)
+
+        def on_propose(data: bytes, future: asyncio.Future[bytes]) -> None:
+            future.set_result(bytes(3 << 20))
+
+        one.node.on_propose = on_propose
+        remote = connect(one.address, config)
+        with pytest.raises(OutcomeUnknown, match="was applied"):
+            await remote.propose(b"x", timeout=5)
+        await remote.close()
+
+
+async def test_a_client_that_half_closes_receives_all_results(one: Running) -> None:
+    held, changed = hold(one)
+    batch = pb.ProposeBatch(items=[pb.ProposeItem(request_id=i, data=b"x") for i in range(3)])
+    async with grpc.aio.insecure_channel(one.address) as channel:
+        method: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = channel.stream_stream(
+            "/raftify.RaftService/ProposeStream"
+        )
+        call = method()
+        await call.write(batch.SerializeToString())
+        await call.done_writing()
+        await wait_for_held(held, changed, 3)
+        for _, future in held:
+            future.set_result(b"done")
+        answered = []
+        while (data := await call.read()) is not grpc.aio.EOF:
+            assert isinstance(data, bytes)
+            answered += [r.request_id for r in pb.ProposeResults.FromString(data).results]
+        assert answered == [0, 1, 2]
+        assert await call.code() is grpc.StatusCode.OK
+    assert one.node.timeouts == [Config().proposal_timeout] * 3
+
+
+async def test_proposals_continue_if_the_client_disconnects(one: Running) -> None:
+    held, changed = hold(one)
+    remote = connect(one.address, Config())
+    future = remote.propose(b"x", timeout=60)
+    await wait_for_held(held, changed, 1)
+    await remote.close()
+    with pytest.raises(OutcomeUnknown):
+        await future
+    assert not held[0][1].done()
+    # The result is not read. It must not cause the warning "exception was never retrieved".
+    held[0][1].set_exception(ValueError("not read"))
