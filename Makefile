@@ -153,7 +153,7 @@ check-crashes: $(VENV)/.test ## a crash at each `await` of a simulated node
 	$(RUN) tests.testing.simulation.crash_sweep --first $(FIRST_SEED) --seeds 3 $(ARGS)
 
 check-bit-flips: $(VENV)/.test ## flipped bits in the records of a class
-	$(RUN) tests.robustness.bit_flips.survey --seed $(FIRST_SEED) \
+	$(RUN) addons.objects.tests.robustness.bit_flips.survey --seed $(FIRST_SEED) \
 	  --stopped 600 --running 300 --real 10 $(ARGS)
 
 check-attacks: $(VENV)/.test ## invalid requests and floods on the port of a node

@@ -10,7 +10,7 @@ to a gRPC service. A `Service` has three optional handlers:
 - `stream` runs on any member, and produces a sequence of messages for a client.
 
 This module defines the types and the header of requests, and checks the handlers when a `Service`
-is created. `api/service_host.py` calls the handlers.
+is created. `raftify_objects/host/service_host.py` calls the handlers.
 """
 
 from __future__ import annotations

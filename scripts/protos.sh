@@ -18,4 +18,4 @@ for file in eraftpb.proto raft_service.proto; do
 done
 $protoc -I build/protos --python_out=. --pyi_out=. build/protos/raftify/wire/*.proto
 $protoc -I build/protos --grpc_python_out=. build/protos/raftify/wire/raft_service.proto
-$protoc -I protos --python_out=. --pyi_out=. protos/raftify/objects/api/state_service.proto
+$protoc -I protos --python_out=. --pyi_out=. addons/objects/protos/state_service.proto

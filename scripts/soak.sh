@@ -30,7 +30,7 @@ for ((round = 0; SECONDS < 60 * minutes; round++)); do
   # Every tenth round adds the runs with real processes, which take much longer.
   if ((round % 10 == 0)); then
     run 10 "$python" -m tests.robustness.chaos --seed $seed --cycles 50 --power-rounds 0
-    run 13 "$python" -m tests.robustness.bugs
+    run 13 "$python" -m addons.objects.tests.robustness.bugs
     run 4 env ATTACK_ROUNDS=200 "$python" -m pytest tests/robustness/attacks -m "" -k constant_memory
     run 11 "$python" -m tests.robustness.load.absent_members --minutes 10
     run 41 "$python" -m tests.robustness.load --minutes 40

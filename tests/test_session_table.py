@@ -10,7 +10,7 @@ import pytest
 
 from raftify import sessions
 from raftify.callers import REQUEST, SESSION_PREFIX
-from raftify.extensions import Caller
+from raftify.callers import Caller
 from raftify.sessions import (
     CLOCK_ENTRY,
     NO_RESULT,

@@ -32,7 +32,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from raftify.api.service_host import ServiceHost
+from raftify_objects.host.service_host import ServiceHost
 from raftify.cluster.changes import MembershipChanger
 from raftify.cluster.discovery import Discovery
 from raftify.cluster.first_membership import initialize
@@ -45,7 +45,7 @@ from raftify.errors import (
 )
 from raftify.errors.timeouts import timed_out
 from raftify.node.apply.hash_check import HashCheck
-from raftify.node.apply.position_check import PositionCheck
+from raftify_objects.host.position_check import PositionCheck
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.backups import BackupSource
 from raftify.node.context import NodeContext

@@ -51,7 +51,7 @@ from typing import Any, Final, Generic
 from raftify.api.authentication import Authenticator
 from raftify.api.client_handlers import ClientHandlers
 from raftify.api.peer_handlers import PeerHandlers
-from raftify.api.service_host import ServiceHost
+from raftify_objects.host.service_host import ServiceHost
 from raftify.cluster.bootstrap import ClusterBootstrap
 from raftify.cluster.changes import MembershipChanger
 from raftify.cluster.discovery import ClusterSettings, Discovery
@@ -91,8 +91,8 @@ from raftify.latency import Latencies
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.causes import find_delay
 from raftify.node.apply.hash_check import HashCheck
-from raftify.node.apply.persistence import PersistentState
-from raftify.node.apply.position_check import PositionCheck
+from raftify_objects.host.persistence import PersistentState
+from raftify_objects.host.position_check import PositionCheck
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.backups import BackupSource
 from raftify.node.context import NodeContext, PeerAddresses

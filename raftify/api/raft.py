@@ -46,7 +46,7 @@ from raftify.api.creation import create_node, open_storage, owned
 from raftify.api.leader_tasks import LeaderCallback, LeaderTask
 from raftify.api.monitor import NodeMonitor
 from raftify.api.node import RaftNode
-from raftify.api.service_calls import ServiceCalls
+from raftify_objects.host.service_calls import ServiceCalls
 from raftify.api.wait import Wait, Watch
 from raftify.callers import response_bytes
 from raftify.client import create_client

@@ -566,7 +566,7 @@ def _verify(arguments: argparse.Namespace, _decoders: Decoders) -> None:
 
 def _verify_directory(path: Path, *, raw: bool) -> None:
     """Check the log, the snapshot and the records of a member. Raises StorageCorrupted."""
-    from raftify.objects.store import directory  # noqa: PLC0415 - a slow import
+    from raftify_objects.store import directory  # noqa: PLC0415 - a slow import
 
     with LogReader.open(path) as log:
         if error := next(log.verify(), None):

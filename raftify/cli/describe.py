@@ -1,7 +1,7 @@
 """`raftify-cli describe`: the commands that inspect log directories and running nodes.
 
 They change nothing. This module defines the arguments of all of them, and runs `node` and
-`metrics`. `describe_directory.py` runs `logs` and `metadata`, and `cli/objects/tables.py` runs
+`metrics`. `describe_directory.py` runs `logs` and `metadata`, and `raftify_objects/cli/tables.py` runs
 `tables` and `records`.
 """
 
@@ -163,13 +163,13 @@ def _add_tables(group: Commands) -> None:
 
 
 def _tables(arguments: argparse.Namespace, _defaults: Decoders) -> None:
-    from raftify.cli.objects.tables import describe_tables  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.tables import describe_tables  # noqa: PLC0415 - it delays the start
 
     describe_tables(arguments)
 
 
 def _records(arguments: argparse.Namespace, _defaults: Decoders) -> None:
-    from raftify.cli.objects.tables import describe_records  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.tables import describe_records  # noqa: PLC0415 - it delays the start
 
     describe_records(arguments)
 

@@ -134,7 +134,7 @@ def describe_archive(path: Path, selection: Selection, *, raw: bool, decoders: D
 
 def _with_transactions(decoders: Decoders, reader: LogReader | None) -> Decoders:
     """Return `decoders` with a decoder for the entries of a `State` class in this log."""
-    from raftify.cli.objects.entries import EntryTexts  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.entries import EntryTexts  # noqa: PLC0415 - it delays the start
 
     return replace(decoders, transactions=EntryTexts(reader).describe)
 

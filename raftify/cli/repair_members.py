@@ -135,7 +135,7 @@ def _warn_of_slow_voters(observed: Observations, membership: Membership, old: se
 
 def _have_other_releases(observed: Observations, ids: Collection[int]) -> bool:
     """Return True if each of these members is known to lack the active release of its class."""
-    from raftify.monitoring.releases import Release  # noqa: PLC0415 - it delays the start
+    from raftify_objects.cli.releases import Release  # noqa: PLC0415 - it delays the start
 
     leader = observed.leader()
     assert leader is not None

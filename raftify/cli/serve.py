@@ -81,11 +81,11 @@ def add_serve(commands: Commands) -> None:
         "serve",
         "run a node of a state machine or of a State class",
         _serve,
-        details="Use the same command at every start. Programs call a class with raftify.Client.",
+        details="Use the same command at every start. Programs call a class with raftify_objects.Client.",
     )
     serve.epilog = _EPILOG
     add = serve.add_argument
-    add("state", metavar="MODULE:CLASS", help="the class; raftify:Locks serves only locks")
+    add("state", metavar="MODULE:CLASS", help="the class; raftify_objects:Locks serves only locks")
     add(
         "--address",
         required=True,
@@ -229,11 +229,11 @@ async def _run_node(
     if isinstance(state, type) and issubclass(state, AbstractStateMachine):
         start = partial(Raft.open, _create_machine(state, arguments))
     elif sys.platform == "win32":  # the children need the signals and the limits of POSIX
-        from raftify.objects.api.node import Node  # noqa: PLC0415
+        from raftify_objects.api.node import Node  # noqa: PLC0415
 
         start = partial(Node, state, pause_jobs=arguments.pause_jobs)
     else:
-        from raftify.objects.server.node import ServedNode  # noqa: PLC0415
+        from raftify_objects.server.node import ServedNode  # noqa: PLC0415
 
         start = partial(
             ServedNode, state, setup=setup, startup=startup, pause_jobs=arguments.pause_jobs

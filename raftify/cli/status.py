@@ -51,7 +51,7 @@ from raftify.wire.problem import Problem, ProblemKind
 if TYPE_CHECKING:
     from raftify.monitoring.cluster_status import ClusterStatus, MemberStatus
     from raftify.monitoring.poller import ClusterPoller
-    from raftify.monitoring.releases import DataStatus
+    from raftify_objects.cli.releases import DataStatus
 
 _EPILOG: Final = """\
 exit codes:
@@ -78,7 +78,7 @@ _NO_DIGEST: Final = (
 #: This is no `Problem` either. It would never end on Windows, and so hide the other warnings.
 _NO_ISOLATION: Final = (
     "note: members run the State class on threads, so a bug in it can stop several of them. Except "
-    "on Windows, `raftify-cli serve` prevents that; see docs/objects/debugging.md"
+    "on Windows, `raftify-cli serve` prevents that; see addons/objects/docs/guides/debugging.md"
 )
 
 

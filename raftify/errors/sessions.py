@@ -1,7 +1,7 @@
 """The refusals of a session table, and the limits that lead to them.
 
 There are two session tables: `raftify.sessions` for state machines, and
-`raftify.objects.leader.sessions` for `State` classes. One client, `Session`, reads the answers of
+`raftify_objects.leader.sessions` for `State` classes. One client, `Session`, reads the answers of
 both tables, so they must refuse a request with the same errors. Decision 28 has the reasons for
 the limits. The limits are not settings, because they must be equal on all members.
 """

@@ -38,7 +38,7 @@ from typing import Final, NamedTuple, Self
 
 from raftify.core.types import INVALID_ID
 from raftify.health.machine_reports import problems_of
-from raftify.node.apply.position_check import PositionCheck
+from raftify_objects.host.position_check import PositionCheck
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
 from raftify.node.degradation import STUCK_SECONDS

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from raftify.node.apply.applier import Applier
 from raftify.node.apply.hash_check import HashCheck
-from raftify.node.apply.persistence import PersistentState
+from raftify_objects.host.persistence import PersistentState
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext
 from raftify.node.snapshots import SnapshotManager

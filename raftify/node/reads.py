@@ -60,7 +60,7 @@ from raftify.errors import DeadlineExceeded, NoLeader, Overloaded, QuotaExceeded
 from raftify.errors.debuggers import DebuggableTimeout
 from raftify.errors.timeouts import naming_timeout, timed_out
 from raftify.latency import Calls
-from raftify.node.apply.position_check import PositionCheck
+from raftify_objects.host.position_check import PositionCheck
 from raftify.node.apply.queries import AnswerQueries, Query
 from raftify.node.apply.runner import StateMachineRunner
 from raftify.node.context import NodeContext

@@ -29,7 +29,11 @@ from unittest.mock import patch
 
 import time_machine
 
-from raftify import Client, Node, Raft, RaftServiceClient, create_client
+from raftify_objects import Client
+from raftify_objects import Node
+from raftify import Raft
+from raftify import RaftServiceClient
+from raftify import create_client
 from raftify.version import VERSION
 from tests.compatibility.programs import (
     MTIME_NS,

@@ -27,7 +27,7 @@ from raftify.api.wait import Wait
 from raftify.config import TlsConfig
 from raftify.core.config import RaftConfig
 from raftify.errors import ConfigError
-from raftify.extensions import ServiceCalls
+from raftify_objects.host.service_calls import ServiceCalls
 from raftify.storage import ArchiveReader, LogReader
 from raftify.storage.rocksdb import RocksDbStorage
 from tests.api import bad_calls

@@ -26,9 +26,9 @@ PACKAGES: Final = (
 WITHOUT_ROWS: Final = {
     "raftify.core": "called only by a driver; tested in tests/core/test_invalid_input.py",
     "raftify.transport": "called by the node; programs connect with `create_client`",
-    "raftify.transport.services": "tested in tests/objects/json_calls",
+    "raftify_objects.host.grpc_services": "tested in addons/objects/tests/json_calls",
     "raftify.config.protection": "tested in tests/config/test_secret.py",
-    "raftify.api.replay": "tested in tests/objects/test_open_backup.py and tests/cli",
+    "raftify_objects.host.replay": "tested in addons/objects/tests/test_open_backup.py and tests/cli",
     "raftify.cli.main": "tested in tests/cli",
     "raftify.blocking": "passes its arguments to the asyncio API",
     "raftify.testing*": "used only in tests, where any exception is sufficient",
@@ -46,15 +46,20 @@ ROWS: Final = {
 REASONS: Final = {
     "Abstract*": "implemented by users, called by the node",
     "PersistentStateMachine*": "implemented by users, called by the node",
-    "Table*": "created by a command or a read; tested in tests/objects/state",
-    **dict.fromkeys(["Index*", "Matches*", "index"], "tested in tests/objects/indexes"),
-    **dict.fromkeys(["HeldLock*", "LockHolder*", "Locks*"], "tested in tests/objects/locks"),
-    **dict.fromkeys(["Migration*", "each"], "tested in tests/objects/upgrades"),
-    **dict.fromkeys(["State", "StoredAs"], "checked with the class; tested in tests/objects"),
+    "Table*": "created by a command or a read; tested in addons/objects/tests/state",
+    **dict.fromkeys(["Index*", "Matches*", "index"], "tested in addons/objects/tests/indexes"),
+    **dict.fromkeys(["HeldLock*", "LockHolder*", "Locks*"], "tested in addons/objects/tests/locks"),
+    **dict.fromkeys(["Migration*", "each"], "tested in addons/objects/tests/upgrades"),
     **dict.fromkeys(
-        ["Context.*", "Cron", "Effect*", "Scheduled*", "effect"], "tested in tests/objects/jobs"
+        ["State", "StoredAs"], "checked with the class; tested in addons/objects/tests"
     ),
-    **dict.fromkeys(["open_backup", "BackupReader"], "tested in tests/objects/test_open_backup.py"),
+    **dict.fromkeys(
+        ["Context.*", "Cron", "Effect*", "Scheduled*", "effect"],
+        "tested in addons/objects/tests/jobs",
+    ),
+    **dict.fromkeys(
+        ["open_backup", "BackupReader"], "tested in addons/objects/tests/test_open_backup.py"
+    ),
     "split_request": "gets the bytes that the node passes to a `Service`",
     "Service*": "tested in test_service.py",
     **dict.fromkeys(["Caller", "Leadership"], "created by the node"),
@@ -77,9 +82,9 @@ REASONS: Final = {
     "NodeMonitor*": "created by `Raft` and `Node`",
     **dict.fromkeys(
         ["Node*", "Client*", "command", "query", "serve_http", "export_metrics"],
-        "tested in tests/objects/test_arguments.py",
+        "tested in addons/objects/tests/test_arguments.py",
     ),
-    "Session*": "created by `session`; tested in tests/objects/test_arguments.py",
+    "Session*": "created by `session`; tested in addons/objects/tests/test_arguments.py",
     **dict.fromkeys(["Change*", "Context", "LeaderTask", "Wait", "Watch"], "a return value"),
     "ClusterWatch": "a return value",
     "BinaryWriter*": "a type",

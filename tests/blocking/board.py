@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from raftify import Locks, Table, command, query
+from raftify_objects import Locks
+from raftify_objects import Table
+from raftify_objects import command
+from raftify_objects import query
 
 
 class Board(Locks):

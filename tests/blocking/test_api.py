@@ -20,14 +20,24 @@ from typing import Any, Self, assert_type
 import pytest
 
 import raftify
-from raftify import AbstractStateMachine, Change, Config, MemStorage, State, blocking, command
+from raftify import AbstractStateMachine
+from raftify_objects import Change
+from raftify import Config
+from raftify import MemStorage
+from raftify_objects import State
+from raftify import blocking
+from raftify_objects import command
 from raftify.blocking import loop_thread
 from raftify.blocking.wrappers import FORMS, blocking_function
-from raftify.errors import CommandFailed, ConfigError, NodeStopped, StateMachineError, StorageLocked
+from raftify_objects.errors import CommandFailed
+from raftify.errors import ConfigError
+from raftify.errors import NodeStopped
+from raftify.errors import StateMachineError
+from raftify.errors import StorageLocked
 from raftify.transport.outgoing.remote_node import GrpcRemoteNode
 from scripts.generate import blocking_stub
 from tests.support.ports import free_address
-from tests.support.states import Bank, NotEnoughMoney
+from addons.objects.tests.support.states import Bank, NotEnoughMoney
 
 pytestmark = pytest.mark.real
 
@@ -93,7 +103,7 @@ def test_the_stub_is_current() -> None:
 def test_each_public_class_with_coroutines_has_a_blocking_form() -> None:
     for name in raftify.__all__:
         kind = getattr(raftify, name)
-        if kind is raftify.ClusterWatch:  # its blocking form is a generator
+        if kind is raftify_objects.ClusterWatch:  # its blocking form is a generator
             continue
         if inspect.getmembers(kind, inspect.iscoroutinefunction) and not inspect.isabstract(kind):
             assert FORMS[kind] is getattr(blocking, name)
@@ -111,7 +121,7 @@ def test_help_describes_the_blocking_form() -> None:
 async def test_both_forms_reject_a_wrong_type() -> None:
     """`mypy --strict` fails if one of the `type: ignore` comments is not needed."""
     with pytest.raises(ConfigError, match="`amount`"):
-        await raftify.Client(Bank, cluster="a:1").call(Bank.transfer, "a", "b", "5")  # type: ignore[arg-type]
+        await raftify_objects.Client(Bank, cluster="a:1").call(Bank.transfer, "a", "b", "5")  # type: ignore[arg-type]
     with pytest.raises(ConfigError, match="`amount`"):
         blocking.Client(Bank, cluster="a:1").call(Bank.transfer, "a", "b", "5")  # type: ignore[arg-type]
 

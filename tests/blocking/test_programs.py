@@ -27,9 +27,9 @@ atexit.register(last.close)  # runs after the handler of raftify
 from raftify import blocking
 raftify.cluster.bootstrap._LISTEN = 0.15  # a faster start
 
-class Count(raftify.State):
+class Count(raftify_objects.State):
     value: int = 0
-    @raftify.command
+    @raftify_objects.command
     def add(self) -> int:
         self.value += 1
         return self.value
@@ -102,7 +102,10 @@ def test_used_objects_raise_after_a_fork(tmp_path: Path) -> None:
 
 
 def test_the_counter_example_survives_kills_and_restarts(tmp_path: Path) -> None:
-    example, cluster = TOP / "examples/counter.py", [free_address() for _ in range(3)]
+    example, cluster = (
+        TOP / "addons/objects/examples/counter.py",
+        [free_address() for _ in range(3)],
+    )
 
     def start(address: str) -> Popen[str]:
         process = Popen(

@@ -197,7 +197,7 @@ def test_a_fork_before_the_first_use_of_a_lazy_name_is_checked() -> None:
         if not os.fork():
             from raftify import blocking
             try:
-                blocking.Client(raftify.Locks, cluster="127.0.0.1:7171").__enter__()
+                blocking.Client(raftify_objects.Locks, cluster="127.0.0.1:7171").__enter__()
             except raftify.ConfigError as error:
                 print(error, flush=True)
             os._exit(0)
@@ -232,7 +232,7 @@ def test_an_effect_in_a_child_process_uses_grpc(
 ) -> None:
     """The module of the class opens a gRPC channel during its import."""
     reports = """
-        from raftify import State, command, context, effect
+        from raftify_objects import State, command, context, effect
 
         @effect(attempts=1)
         def report() -> None:
@@ -278,7 +278,7 @@ def test_the_exit_waits_for_the_withdrawal_of_a_request(
 ) -> None:
     program = """
         import asyncio, signal
-        from raftify.objects.api.caller import StateCaller
+        from raftify_objects.api.caller import StateCaller
 
         async def slow_call(caller, command, *args, call=StateCaller.call):
             result = await call(caller, command, *args)

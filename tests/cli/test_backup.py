@@ -33,7 +33,7 @@ from raftify.errors import (
     StorageCorrupted,
     Unavailable,
 )
-from raftify.objects.store.replica import Replica
+from raftify_objects.store.replica import Replica
 from raftify.peers import MAX_FEATURE_LEVEL
 from raftify.storage.history.backup_file import (
     read_backup,

@@ -80,7 +80,7 @@ def test_a_setup_with_dict_config_keeps_the_log_of_the_member(tmp_path: Path) ->
         import logging
 
         from raftify.cli.serve import set_up_logs
-        from raftify.objects.failures import log_failure
+        from raftify_objects.failures import log_failure
 
         logger = logging.getLogger("shop")
         set_up_logs("telemetry:setup", "INFO", as_json=False)

@@ -28,7 +28,7 @@ import contextlib, importlib, io, logging, os, pkgutil
 import raftify
 from raftify import blocking, errors
 from raftify.cli.main import main
-from tests.support.states import Bank
+from addons.objects.tests.support.states import Bank
 
 for module in pkgutil.walk_packages(raftify.__path__, "raftify."):
     if not module.name.endswith("__main__"):
@@ -53,8 +53,8 @@ cli("describe metadata bank")
 cli("set-aside bank")
 cli("certs init --dir certs")
 
-with blocking.Node(raftify.Locks, data_dir="locks", **OPTIONS):
-    with blocking.Client(raftify.Locks, cluster=ME) as client, client.lock("report") as lease:
+with blocking.Node(raftify_objects.Locks, data_dir="locks", **OPTIONS):
+    with blocking.Client(raftify_objects.Locks, cluster=ME) as client, client.lock("report") as lease:
         print(lease.lost.is_set())
 """
 SYNCED = """
@@ -85,7 +85,12 @@ def test_each_sync_flushes_the_cache_of_the_drive_on_macos(tmp_path: Path) -> No
 @pytest.mark.slow
 async def test_servers_on_windows_start_and_stop(tmp_path: Path) -> None:
     address, cli = free_address(), "raftify.cli.main"
-    serve = ("serve", "tests.support.states:Bank", f"--data-dir={tmp_path}", f"--cluster={address}")
+    serve = (
+        "serve",
+        "addons.objects.tests.support.states:Bank",
+        f"--data-dir={tmp_path}",
+        f"--cluster={address}",
+    )
     async with (
         module_on("win32", cli, *serve, f"--address={address}") as server,
         module_on("win32", cli, "console", address, f"--listen={free_address()}") as console,

@@ -13,7 +13,10 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from raftify import Client, State, command, create_client
+from raftify_objects import Client
+from raftify_objects import State
+from raftify_objects import command
+from raftify import create_client
 from raftify.cli.format import import_callable
 from raftify.cli.main import main
 from raftify.errors import (
@@ -28,10 +31,10 @@ from tests.support.cli_process import CliProcess
 from tests.support.machines import Tally
 from tests.support.ports import free_address
 from tests.support.programs import program, read_until
-from tests.support.states import Bank
+from addons.objects.tests.support.states import Bank
 
 pytestmark = pytest.mark.real
-BANK = "tests.support.states:Bank"
+BANK = "addons.objects.tests.support.states:Bank"
 
 
 class Talker(State):
@@ -58,7 +61,7 @@ async def test_a_start_a_stop_and_the_exit_codes(tmp_path: Path, cli: CliProcess
             assert await client.call(Bank.deposit, "ann", 5) == 5
         for arguments, expected, message in [
             (["bank"], 2, "write package.module:Name"),
-            (["pathlib:Path"], 2, "expected a subclass of raftify.State"),
+            (["pathlib:Path"], 2, "expected a subclass of raftify_objects.State"),
             ([BANK, "--certs="], 2, "--certs: the value must be a path, not ''"),
             ([BANK, f"--config={config}"], 2, "tick_interval must be above 0"),
             ([BANK], 2, str(data)),
@@ -155,16 +158,18 @@ def test_other_commands_do_not_import_the_programming_model() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("state", ["raftify:Locks", BANK, "own:Own"])
+@pytest.mark.parametrize("state", ["raftify_objects:Locks", BANK, "own:Own"])
 async def test_files_in_the_current_directory_replace_no_library(
     tmp_path: Path, state: str
 ) -> None:
     """An installed class must not add the directory at all: libraries try optional imports."""
     for name in ("msgspec", *([] if state == "own:Own" else ["brotli"])):
         (tmp_path / f"{name}.py").write_text(f"raise SystemExit('imported {name}')")
-    (tmp_path / "own.py").write_text("import raftify\nclass Own(raftify.State): count: int = 0")
+    (tmp_path / "own.py").write_text(
+        "import raftify\nclass Own(raftify_objects.State): count: int = 0"
+    )
     script = Path(sys.executable).with_name("raftify-cli")
-    start = ["-m", "raftify.cli.main"] if state == "raftify:Locks" else [str(script)]
+    start = ["-m", "raftify.cli.main"] if state == "raftify_objects:Locks" else [str(script)]
     address = free_address()
     async with program(
         *start, "serve", state,
@@ -188,7 +193,7 @@ def test_a_directory_that_all_users_can_change_is_not_searched(
 @pytest.mark.slow
 async def test_a_state_machine_needs_no_module_of_objects(tmp_path: Path) -> None:
     code = (
-        "import sys; sys.modules['raftify.objects'] = None; import raftify.cli.main as m; m.main()"
+        "import sys; sys.modules['raftify_objects'] = None; import raftify.cli.main as m; m.main()"
     )
     address = free_address()
     async with program(

@@ -11,7 +11,7 @@ import pytest
 from raftify.client import RaftServiceClient
 from raftify.client.spread_reads import MIN_PATIENCE, PERIOD, SpreadReads
 from raftify.errors import DeadlineExceeded, Overloaded, QueryFailed
-from raftify.extensions import Service
+from raftify_objects.host.service import Service
 from raftify.testing.simulation import LinkConditions, SimulatedCluster, SimulatedNode
 from tests.support.machines import PlainTally
 from tests.support.simulation import follower, simulated

@@ -9,7 +9,9 @@ from copy import copy
 
 import pytest
 
-from raftify import Client, Config, create_client
+from raftify_objects import Client
+from raftify import Config
+from raftify import create_client
 from raftify.errors import NoLeader, RaftifyError
 from raftify.errors.timeouts import name_timeout, timed_out
 from raftify.testing.simulation import SimulatedCluster
@@ -19,7 +21,7 @@ from tests.support.fake_cluster import FakeCluster
 from tests.support.machines import PlainTally, Tally
 from tests.support.ports import free_address
 from tests.support.simulation import follower, simulated
-from tests.support.states import Bank
+from addons.objects.tests.support.states import Bank
 
 
 async def seconds_in_error(call: Awaitable[object]) -> set[str]:

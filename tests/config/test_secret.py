@@ -9,7 +9,13 @@ from typing import Any
 import pytest
 from cryptography import x509
 
-from raftify import Config, MemStorage, Node, Raft, State, TlsConfig, create_client
+from raftify import Config
+from raftify import MemStorage
+from raftify_objects import Node
+from raftify import Raft
+from raftify_objects import State
+from raftify import TlsConfig
+from raftify import create_client
 from raftify.cli.main import EXIT_OK, EXIT_USAGE, main, make_parser
 from raftify.cli.options import client_config
 from raftify.cli.serve import _load_config

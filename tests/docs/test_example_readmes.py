@@ -195,8 +195,10 @@ async def test_the_booking_service_charges_once(tmp_path: Path) -> None:
     """Its code has fixed ports, so a copy with free ones runs."""
     ports = dict(zip(("7171", "7172", "7173", "8001", "8002"), free_ports(5), strict=True))
     (copy := tmp_path / "booking").mkdir()
-    for file in (TOP / "examples/booking").glob("*.*"):
-        text = file.read_text(encoding="utf-8").replace("examples.booking", "booking")
+    for file in (TOP / "addons/objects/examples/booking").glob("*.*"):
+        text = file.read_text(encoding="utf-8").replace(
+            "addons.objects.examples.booking", "booking"
+        )
         text = re.sub("|".join(ports), lambda port: str(ports[port[0]]), text)
         (copy / file.name).write_text(text, encoding="utf-8")
     text = (copy / "README.md").read_text(encoding="utf-8")

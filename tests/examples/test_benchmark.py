@@ -62,7 +62,7 @@ async def test_the_comparison_skips_missing_peers_and_measures_both_layers(
 @needs_proc
 async def test_the_pause_of_an_upgrade_is_measured(tmp_path: Path) -> None:
     arguments = ("--records", "200", "--dir", str(tmp_path))
-    async with program("-m", "benchmarks.upgrades", *arguments) as bench:
+    async with program("-m", "addons.objects.benchmarks.upgrades", *arguments) as bench:
         output, _ = await bench.communicate()
     assert bench.returncode == 0, output.decode()
     assert b"200 records: writes paused" in output

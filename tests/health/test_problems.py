@@ -13,7 +13,7 @@ from typing import Any, cast
 import pytest
 
 from raftify import Peer, Peers
-from raftify.extensions import ServiceAttributes
+from raftify.state_machine import ServiceAttributes
 from raftify.health import problems
 from raftify.testing.simulation import SimulatedCluster
 from raftify.wire.problem import Problem, ProblemKind

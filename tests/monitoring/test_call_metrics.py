@@ -11,7 +11,7 @@ import pytest
 
 from raftify import Raft, create_client
 from raftify.errors import RaftifyError, RejectEntry
-from raftify.extensions import Service
+from raftify_objects.host.service import Service
 from raftify.monitoring.prometheus import _samples
 from raftify.testing.simulation import LinkConditions, SimulatedCluster
 from raftify.transport.interface import Health

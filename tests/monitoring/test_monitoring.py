@@ -17,20 +17,18 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from benchmarks.node import Counter
-from raftify import (
-    Client,
-    Config,
-    LmdbStorage,
-    Locks,
-    MemStorage,
-    Node,
-    Raft,
-    RaftConfig,
-    TlsConfig,
-    blocking,
-    export_metrics,
-    serve_http,
-)
+from raftify_objects import Client
+from raftify import Config
+from raftify import LmdbStorage
+from raftify_objects import Locks
+from raftify import MemStorage
+from raftify_objects import Node
+from raftify import Raft
+from raftify import RaftConfig
+from raftify import TlsConfig
+from raftify import blocking
+from raftify import export_metrics
+from raftify import serve_http
 from raftify.api.monitor import NodeMonitor
 from raftify.config.secret import generate_secret
 from raftify.errors import (
@@ -103,7 +101,7 @@ async def test_the_checks_follow_a_node_through_restore_replay_and_stop(tmp_path
 async def test_serve_responds_while_it_waits(tmp_path: Path, host: str, reason: str) -> None:
     address, http = free_address().replace("127.0.0.1", host), free_address()
     process = await asyncio.create_subprocess_exec(
-        Path(sys.executable).with_name("raftify-cli"), "serve", "raftify:Locks", "--address",
+        Path(sys.executable).with_name("raftify-cli"), "serve", "raftify_objects:Locks", "--address",
         address, "--cluster", f"{address},{free_address()}", "--data-dir", tmp_path, "--http", http,
         "--console", "--insecure",
     )  # fmt: skip

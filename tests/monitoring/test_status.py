@@ -225,7 +225,7 @@ def test_threads_are_shown_but_are_no_problem(has_threads: bool) -> None:
     output = io.StringIO()
     show_status(Console(file=output), status)
     assert (status.healthy, status.problems) == (True, [])
-    assert ("docs/objects/debugging.md" in output.getvalue()) == has_threads
+    assert ("addons/objects/docs/guides/debugging.md" in output.getvalue()) == has_threads
 
 
 @pytest.mark.parametrize("has_digest", [True, False])

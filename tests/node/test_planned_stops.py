@@ -11,7 +11,7 @@ from contextlib import suppress
 import pytest
 
 from raftify.api.raft import Raft
-from raftify.callers import Service
+from raftify_objects.host.service import Service
 from raftify.core.types import Role
 from raftify.errors import ConfChangeRejected, ConfigError, NodeStopped, OutcomeUnknown
 from raftify.testing.simulation import SimulatedCluster, SimulatedNode

@@ -14,7 +14,7 @@ from raftify.cli.main import main
 from raftify.cluster.open_store import open_backend
 from raftify.errors import StorageError
 from raftify.node.snapshots import open_archive
-from raftify.objects.store.replica import Replica
+from raftify_objects.store.replica import Replica
 from raftify.storage import LogReader
 from raftify.storage.backend import LocalDirectory
 from raftify.storage.history.log_archive import ArchiveReader
@@ -63,7 +63,7 @@ def test_no_file_is_opened_through_a_link(
         lambda: take_back_log(data, data / "old-1"),
         lambda: run("recover", str(data), "--yes"),
         lambda: run(
-            "serve", "raftify:Locks", "--address=a:1", "--cluster=a:1", f"--data-dir={data}"
+            "serve", "raftify_objects:Locks", "--address=a:1", "--cluster=a:1", f"--data-dir={data}"
         ),
     ]
     paths = [*data.rglob("*"), *archive.rglob("*")]

@@ -110,7 +110,7 @@ class Servers(AsyncExitStack):
 
     async def spawn(self, address: str, *options: str) -> None:
         self.nodes[address] = await self.cli(
-            "serve", "tests.support.states:Bank", f"--address={address}", "--log-level=error",
+            "serve", "addons.objects.tests.support.states:Bank", f"--address={address}", "--log-level=error",
             f"--cluster={','.join(self.addresses)}", f"--data-dir={self._directory / address}",
             *options,
         )  # fmt: skip

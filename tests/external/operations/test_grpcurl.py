@@ -34,7 +34,7 @@ def blocks(language: str) -> list[str]:
 async def test_grpcurl_calls_a_command_and_a_query(tmp_path: Path, protection: str) -> None:
     require("grpcurl", INSTALL)
     (tmp_path / "bank.py").write_text(blocks("python")[0])
-    shutil.copy(TOP / "protos/raftify/objects/api/state_service.proto", tmp_path)
+    shutil.copy(TOP / "addons/objects/protos/state_service.proto", tmp_path)
     address = free_address()
     issue, serve, function, *calls = (
         block.replace("127.0.0.1:7171", address) for block in blocks("sh")

@@ -132,7 +132,7 @@ async def test_the_queries_for_a_paused_function_have_results(tmp_path: Path) ->
     async with AsyncExitStack() as stack:
         server = await start_prometheus(stack, tmp_path, [http])
         await stack.enter_async_context(started(
-            cli, "serve", "examples.booking.theater:Theater", "--address", address,
+            cli, "serve", "addons.objects.examples.booking.theater:Theater", "--address", address,
             "--cluster", address, "--data-dir", tmp_path / "data", "--http", http,
         ))  # fmt: skip
         ready = "raftify_caught_up == 1"

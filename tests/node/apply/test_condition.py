@@ -15,7 +15,7 @@ from raftify.errors import (
     StorageFull,
 )
 from raftify.node.apply.condition import StateCondition, StateVerdict
-from raftify.objects.store.replica import Replica
+from raftify_objects.store.replica import Replica
 
 ERROR = StateDiverged("another digest", index=7)
 #: The transitions that need arguments, and the damage that a state machine reports itself.

@@ -22,7 +22,7 @@ from raftify.errors import (
     StorageFull,
 )
 from raftify.node.apply.runner import StateMachineRunner
-from raftify.objects.store.replica import Replica
+from raftify_objects.store.replica import Replica
 from raftify.sessions import OPEN_ENTRY, SessionTable
 from raftify.state_machine import BinaryWriter, PersistentStateMachine, StreamingStateMachine
 from tests.support.machines import PlainTally, Tally

@@ -12,8 +12,8 @@ KINDS = {
     "focused": "tests.robustness.simulation.focused.run",
     "core": "tests.robustness.simulation.core.core_run",
     "start": "tests.cluster.lifecycle_run",
-    "objects": "tests.robustness.simulation.objects.cluster_run",
-    "releases": "tests.robustness.simulation.objects.release_run",
+    "objects": "addons.objects.tests.robustness.simulation.cluster_run",
+    "releases": "addons.objects.tests.robustness.simulation.release_run",
 }
 
 

@@ -1,0 +1,84 @@
+"""Backups of simulated members. `raftify-cli describe records` reads the restored directories."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from raftify.cli.main import main
+from raftify.errors import Overloaded, Rejected
+from raftify.testing.simulation import SimulatedNode
+from raftify.wire.records import BackupChunk
+from addons.objects.tests.support.states import Bank, Members, all_records, replicated
+
+Capture = pytest.CaptureFixture[str]
+
+
+async def read(
+    node: SimulatedNode[Any], backup_id: str = "", *, stale: bool = False
+) -> BackupChunk:
+    return await node.call(lambda _: node.runtime.api.backup(backup_id, timeout=20, stale=stale))
+
+
+@pytest.fixture
+def restored(tmp_path: Path, capsys: Capture) -> Any:
+    """A function that completes a backup, restores it, and returns the names of the accounts."""
+
+    async def run(node: SimulatedNode[Any], chunk: BackupChunk) -> Any:
+        data, file, directory = chunk.data, tmp_path / "backup", str(tmp_path / "data")
+        while len(data) != chunk.total_bytes:
+            chunk = await read(node, chunk.backup_id)
+            data += chunk.data
+        file.write_bytes(data)
+        # The addresses and the time in the backup are simulated.
+        with patch("raftify.cli.backup.prepare_restore", return_value=0):
+            assert main(["restore", str(file), "--data-dir", directory, "--address=new:1"]) == 0
+        capsys.readouterr()
+        with ThreadPoolExecutor() as pool:  # the command needs its own event loop
+            describe = ["describe", "records", directory, "--table=accounts", "--json"]
+            assert pool.submit(main, describe).result() == 0
+        return [json.loads(line)["key"] for line in capsys.readouterr().out.splitlines()]
+
+    return run
+
+
+@replicated(Bank)
+async def test_a_lagging_follower_waits_for_all_writes(members: Members, restored: Any) -> None:
+    leader, follower, _ = await members.roles()
+    follower.disk_latency = 0.5
+    await members.call(leader, Bank.deposit, "a")
+    term = leader.runtime.state.term
+    assert all_records(follower.machine) != all_records(leader.machine)
+    assert await restored(follower, await read(follower)) == ["a"]
+    assert (leader.runtime.state.term, follower.runtime.storage.first_index()) == (term, 2)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("role", [0, 1])
+@replicated(Bank)
+async def test_an_isolated_member_needs_stale(members: Members, restored: Any, role: int) -> None:
+    node = (await members.roles())[role]
+    await members.call(node, Bank.deposit, "a")
+    members.cluster.network.isolate(node.name)
+    with pytest.raises(Rejected, match="--stale"):
+        await read(node)
+    assert await restored(node, await read(node, stale=True)) == ["a"]
+
+
+@pytest.mark.slow
+@replicated(Bank, tick_interval=1)
+async def test_abandoned_backups_are_limited_and_end(members: Members) -> None:
+    leader, *_ = await members.roles()
+    chunks = [await read(leader) for _ in range(8)]
+    with pytest.raises(Overloaded):
+        await read(leader)
+    await asyncio.sleep(61)
+    with pytest.raises(Rejected, match="repeat it"):
+        await read(leader, chunks[0].backup_id)
+    await read(leader)
